@@ -2,7 +2,7 @@
 # Adds Clippy to quick-rustc.sh.
 #
 # Clippy is the compiler, so linting needs no second pass over the source. It generates slower code,
-# so rustc compiles the two libraries; their unit tests contain all their code.
+# so rustc compiles the libraries; their unit tests contain all their code.
 compile() { exec "$(dirname "$0")/quick-rustc.sh" "$@"; }
 case " $* " in
   *" --crate-name skep"*" --crate-type lib "*) compile "$@" ;;

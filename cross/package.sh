@@ -46,7 +46,7 @@ build_deb() {
   cat "$top/LICENSE" "$licences" >"$share/doc/skep/copyright"
   install -D -m 755 -t "$root/DEBIAN" "$top"/cross/deb/{preinst,postinst,prerm}
   # A cross-compiled binary cannot report its own level here.
-  level=$(grep -oP 'const FEATURE_LEVEL: u32 = \K[0-9]+' "$top/src/core/model/cluster.rs")
+  level=$(grep -oP 'const FEATURE_LEVEL: u32 = \K[0-9]+' "$top/src/base/encoding/mod.rs")
   sed -i "s/@FEATURE_LEVEL@/$level/" "$root/DEBIAN/preinst"
   (cd "$root" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
   # Not du, whose result depends on the file system.

@@ -16,8 +16,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::gethostname;
-
-use crate::base::http_request::{Head, HeadError};
+use skep_base::http_request::{Head, HeadError};
 
 /// The port used when `PORT` is unset.
 const DEFAULT_PORT: u16 = 80;
@@ -40,7 +39,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[must_use]
-pub fn run() -> ExitCode {
+pub(crate) fn run() -> ExitCode {
     match start() {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {

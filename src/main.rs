@@ -1,30 +1,40 @@
 //! Entry point. Dispatches to the CLI, daemon, proxy, shim, container init or hello server.
+//!
+//! `ARCHITECTURE.md` is the map of the crates.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+
+mod demo;
+mod hello;
 
 use std::ffi::{OsStr, OsString};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use skep::api::metrics;
-use skep::base::error_chain;
-use skep::cli::{self, CheckResult, Hooks, StartOptions, UpgradeOptions};
-use skep::daemon::config::{self, Config, daemon_flags};
-use skep::daemon::handle::Handle;
-use skep::daemon::options::{DATA_ROOT_DEFAULT, EXEC_ROOT_DEFAULT, Options};
-use skep::daemon::{Fatal, StopApi};
-use skep::host;
-use skep::host::install::installed::{self, RunningDaemon, has_leftover_processes, is_packaged};
-use skep::host::install::prerequisites;
-use skep::host::install::prerequisites::Verdict;
-use skep::host::install::start::{self, DaemonOptions};
-use skep::host::install::systemd;
-use skep::host::install::uninstall::BinaryOutcome;
-use skep::host::install::upgrade::{self, Requirements, Upgraded};
-use skep::host::net::address;
-use skep::host::os::code_lock::lock_used_code;
-use skep::host::os::heap::{self, Heap};
-use skep::model::cluster::FEATURE_LEVEL;
-use skep::model::error_code::CodedError;
+use skep_api::metrics;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::error_chain;
+use skep_cli::{CheckResult, Hooks, StartOptions, UpgradeOptions};
+use skep_daemon::config::{self, Config, daemon_flags};
+use skep_daemon::handle::Handle;
+use skep_daemon::options::{DATA_ROOT_DEFAULT, EXEC_ROOT_DEFAULT, Options};
+use skep_daemon::{Fatal, StopApi};
+use skep_host::install::installed::{self, RunningDaemon, has_leftover_processes, is_packaged};
+use skep_host::install::prerequisites;
+use skep_host::install::prerequisites::Verdict;
+use skep_host::install::start::{self, DaemonOptions};
+use skep_host::install::systemd;
+use skep_host::install::uninstall::BinaryOutcome;
+use skep_host::install::upgrade::{self, Requirements, Upgraded};
+use skep_host::net::address;
+use skep_model::error_code::CodedError;
+use skep_os::code_lock::lock_used_code;
+use skep_os::heap::{self, Heap};
 
 // The build script handles glibc. Some distributions also link musl dynamically by default.
 #[cfg(all(target_env = "musl", not(target_feature = "crt-static")))]
@@ -43,7 +53,7 @@ fn main() -> ExitCode {
     let name = raw.next().unwrap_or_default();
     let name = Path::new(&name).file_name().unwrap_or_default();
     if name == "docker-init" {
-        return skep::shim::init::run(raw);
+        return skep_shim::init::run(raw);
     }
     let raw: Vec<OsString> = raw.collect();
     // Like init, the hello server runs inside a container, and holds none of skep's secrets.
@@ -57,23 +67,23 @@ fn main() -> ExitCode {
         return print_and_exit(usage);
     }
     if raw.first().is_some_and(|subcommand| subcommand == "shim") {
-        return skep::shim::run(raw.into_iter().skip(1), lock_used_code);
+        return skep_shim::run(raw.into_iter().skip(1), lock_used_code);
     }
     let mut args = Vec::new();
     for arg in raw {
         match arg.into_string() {
             Ok(arg) => args.push(arg),
-            Err(arg) => return cli::reject_non_utf8_argument(&arg),
+            Err(arg) => return skep_cli::reject_non_utf8_argument(&arg),
         }
     }
     let arguments: Vec<&str> = args.iter().map(String::as_str).collect();
     match arguments.split_first() {
-        Some((&"proxy", rest)) => skep::proxy::run(rest),
-        Some((&"hello", _)) => skep::hello::run(),
+        Some((&"proxy", rest)) => skep_proxy::run(rest),
+        Some((&"hello", _)) => hello::run(),
         Some((&upgrade::LEVEL_FLAG, [])) => print_and_exit(&format!("{FEATURE_LEVEL}\n")),
         Some((&upgrade::LEVEL_FLAG, [data_root])) => print_and_exit(&format!(
             "{}\n",
-            host::install::stored_level::required(Path::new(data_root))
+            skep_host::install::stored_level::required(Path::new(data_root))
         )),
         // For the package's scripts.
         Some((&"--print-data-root", [])) => match configured_data_root() {
@@ -92,15 +102,15 @@ fn main() -> ExitCode {
                 uninstall,
                 is_stopping: systemd::is_stopping,
                 run_daemon,
-                run_demo: skep::demo::run,
+                run_demo: demo::run,
             };
-            cli::run(args, name == "docker", hooks)
+            skep_cli::run(args, name == "docker", hooks)
         }
     }
 }
 
 fn disable_core_dumps() {
-    if let Err(error) = host::os::process::disable_core_dumps() {
+    if let Err(error) = skep_os::process::disable_core_dumps() {
         let warning =
             format!("WARNING: cannot disable core dumps, which may hold secrets: {error}");
         if writeln!(std::io::stderr(), "{warning}").is_err() {
@@ -140,7 +150,7 @@ fn print_and_exit(text: &str) -> ExitCode {
 
 fn run_daemon(args: Vec<String>) -> ExitCode {
     let start_metrics = |listener, handle| metrics::listener::start(listener, Box::new(handle));
-    skep::daemon::run(&args, start_api, start_metrics)
+    skep_daemon::run(&args, start_api, start_metrics)
 }
 
 fn load_config(flags: &[String]) -> Result<Config, String> {
@@ -183,7 +193,7 @@ fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), CodedErr
         return Ok(());
     }
     // The daemon resolves a `.local` name.
-    let advertise = advertise.filter(|it| host::dns::mdns::split_local_name(it).is_none());
+    let advertise = advertise.filter(|it| skep_host::dns::mdns::split_local_name(it).is_none());
     let (_, listen) = address::choose(advertise.unwrap_or("127.0.0.1"), listen)?;
     Ok(address::check_free(&listen)?)
 }
@@ -222,7 +232,7 @@ fn upgrade(options: &UpgradeOptions<'_>) -> Result<String, String> {
     let UpgradeOptions { file, data_root, is_dry_run, rejoin } = *options;
     require_root()?;
     let (daemon, program) = find_installation(data_root)?;
-    let data_level = host::install::stored_level::required(data_root);
+    let data_level = skep_host::install::stored_level::required(data_root);
     // The installed release must accept the file too, or a rollback would fail.
     let args = daemon_args(data_root);
     let config = load_config(daemon_flags(&args))?;
@@ -252,7 +262,7 @@ fn upgrade(options: &UpgradeOptions<'_>) -> Result<String, String> {
         }
     };
     if rejoin.is_some() {
-        host::install::staging::finish(data_root)?;
+        skep_host::install::staging::finish(data_root)?;
     } else if file != program && is_packaged(&program) {
         message.push_str(
             "\nThe replaced binary belongs to the skep package. dpkg reports the old version until \
@@ -273,7 +283,7 @@ fn uninstall(data_root: &Path) -> Result<String, String> {
     let (daemon, program) = find_installation(data_root)?;
     let exec_root = daemon.as_ref().map_or(Path::new(EXEC_ROOT_DEFAULT), RunningDaemon::exec_root);
     let binary =
-        host::install::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
+        skep_host::install::uninstall::uninstall(data_root, exec_root, &program, daemon.as_ref())
             .map_err(|err| error_chain::format(&err))?;
     let program = program.display();
     Ok(match binary {
@@ -312,12 +322,12 @@ fn require_root() -> Result<(), String> {
 }
 
 fn start_api(handle: Handle, socket: &Path, internal: &Path) -> Result<StopApi, Fatal> {
-    let config = skep::api::Config {
+    let config = skep_api::Config {
         socket: socket.to_owned(),
         internal: internal.to_owned(),
-        limits: skep::api::front::Limits::default(),
+        limits: skep_api::front::Limits::default(),
     };
-    let running = skep::api::start(config, Box::new(handle))
+    let running = skep_api::start(config, Box::new(handle))
         .map_err(|err| Fatal::new(format!("cannot serve the API on {}", socket.display()), err))?;
     Ok(Box::new(|| running.stop()))
 }

@@ -96,7 +96,7 @@ stage_hint() {
   need_packages mkfs.ext4:e2fsprogs jq:jq
   cargo build --config .config/gate.toml --quiet
   binary=$(cargo test --config .config/gate.toml --quiet --lib --no-run --message-format json |
-    jq -r 'select(.target.name == "skep").executable // empty')
+    jq -r 'select(.target.name == "skep_transfer").executable // empty')
   SEED=${SEED:-$RANDOM} HINT_ROUNDS=${HINT_ROUNDS:-600} tests/lib/isolate.sh "$binary" --ignored --nocapture write_hint
   UNIT_TESTS=$binary SKEP_BIN=$(built_skep debug) tests/vm.sh --hint
 }

@@ -19,6 +19,7 @@ known=(format shell javascript build simulation lints core layout smoke serial s
   privileged variants)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(format shell javascript lints simulation core)
+unit_targets=(--lib --bins --test fuzz_inputs)
 threads=${TEST_THREADS:-10}
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
@@ -29,7 +30,7 @@ contains() { [[ " ${*:2} " = *" $1 "* ]]; }
 
 # rustc's allocator reads MALLOC_CONF. Huge pages save it most of its page faults.
 gate_cargo() {
-  MALLOC_CONF=thp:always cargo "$1" "${cargo_configs[@]}" --locked --quiet --features skep/fuzzing "${@:2}"
+  MALLOC_CONF=thp:always cargo "$1" "${cargo_configs[@]}" --locked --quiet "${@:2}"
 }
 
 # Prints the test executables of the targets that the cargo arguments select.
@@ -64,14 +65,19 @@ stage_layout() {
 # usage: run_unit_tests EXECUTABLE_PATTERN [ARGUMENT…]
 run_unit_tests() {
   local binary binaries
-  binaries=$(test_binaries --lib --bins | grep -P "/deps/$1")
+  binaries=$(test_binaries "${unit_targets[@]}" | grep -P "/deps/$1")
   while read -r -u 3 binary; do run_tests tests/lib/isolate.sh "$binary" "${@:2}"; done 3<<<"$binaries"
 }
 
-# The tests of skep-core use no clock, so they can wait for an idle core.
-stage_core() { run_unit_tests skep_core-; }
+# The tests of these crates use no clock, so they can wait for an idle core.
+pure_crates='skep_(base|model|raft|logic|compose)-'
 
-stage_units() { run_unit_tests '(?!skep_core-)'; }
+stage_core() {
+  run_unit_tests "$pure_crates"
+  gate_cargo test --doc
+}
+
+stage_units() { run_unit_tests "(?!$pure_crates)"; }
 
 # The unit tests that need root. They are marked as ignored, so that `cargo test` passes without it.
 stage_privileged() { run_unit_tests '' --ignored; }
@@ -187,7 +193,7 @@ case $* in
   '')
     set -- "${default[@]}"
     # These stages end too soon to hide a second build. One cargo process keeps all cores busy.
-    build_targets+=(--lib --bins --test sim)
+    build_targets+=("${unit_targets[@]}" --test sim)
     ;;
   --all) set -- "${gate[@]}" ;;
 esac

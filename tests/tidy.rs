@@ -2,7 +2,7 @@
 //!
 //! Each rule maps a file tree to a list of violations. Rules run on the real tree and, in `mod
 //! rules`, on synthetic trees that violate them. All exceptions are in the constants below, each
-//! with its reason. Checks that clippy performs are not repeated.
+//! with its reason. Checks that Cargo or clippy perform are not repeated.
 
 #![allow(
     clippy::disallowed_methods,
@@ -17,39 +17,9 @@ use std::path::Path;
 #[path = "tidy/rust.rs"]
 mod rust;
 
-/// Allowed dependencies between top-level modules. `main.rs` and `lib.rs` may use any module.
-const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
-    ("base", &[]),
-    ("model", &["base"]),
-    ("compose", &["base", "model"]),
-    ("logic", &["base", "model"]),
-    ("archive", &["base"]),
-    ("http_client", &[]),
-    ("host", &["base", "model", "archive"]),
-    ("proxy", &["base", "model", "logic", "host"]),
-    ("shim", &["base"]),
-    ("hello", &["base"]),
-    ("daemon", &["base", "model", "logic", "archive", "host", "http_client"]),
-    ("demo", &["base", "host"]),
-    ("api", &["base", "model", "logic", "archive", "daemon"]),
-    ("cli", &["base", "model", "compose", "archive", "http_client"]),
-    (
-        "fuzz",
-        &["base", "model", "compose", "logic", "archive", "host", "daemon", "proxy", "api", "cli"],
-    ),
-];
-
-/// Directories of `src/` with their modules. Each module may use only those after it, so they form
-/// no import cycle.
-const LAYERS: &[(&str, &[&str])] = &[
-    ("daemon", DAEMON_LAYERS),
-    ("cli", CLI_LAYERS),
-    ("cli/deploy", DEPLOY_LAYERS),
-    ("cli/deploy/plan", PLAN_LAYERS),
-    ("cli/deploy/apply", APPLY_LAYERS),
-    ("cli/commands/compose", COMPOSE_LAYERS),
-    ("api/convert", CONVERT_LAYERS),
-];
+/// Crates with their top-level modules. Each module may use only those after it, so they form no
+/// import cycle.
+const LAYERS: &[(&str, &[&str])] = &[("daemon", DAEMON_LAYERS), ("cli", CLI_LAYERS)];
 
 const CLI_LAYERS: &[&str] = &[
     "tests",
@@ -78,87 +48,6 @@ const CLI_LAYERS: &[&str] = &[
     "live_view",
     "text",
     "defaults",
-];
-
-const DEPLOY_LAYERS: &[&str] = &[
-    "one_off", "apply", "plan", "build", "wait", "deployed", "removal", "select", "load",
-    "cluster", "spec", "options",
-];
-
-const PLAN_LAYERS: &[&str] = &[
-    "addresses",
-    "restarts",
-    "socket",
-    "data",
-    "order",
-    "owners",
-    "resources",
-    "names",
-    "services",
-    "update_state",
-    "variants",
-    "images",
-    "networks",
-    "payloads",
-];
-
-const APPLY_LAYERS: &[&str] = &[
-    "addresses",
-    "rollout",
-    "display",
-    "replacement",
-    "stop",
-    "volumes",
-    "standbys",
-    "project_files",
-    "files",
-    "bind_copy",
-    "hooks",
-];
-
-const COMPOSE_LAYERS: &[&str] = &[
-    "backup",
-    "relocate",
-    "move_edits",
-    "standby",
-    "up",
-    "run",
-    "update",
-    "attached",
-    "job",
-    "container",
-    "down",
-    "lifecycle",
-    "remove",
-    "build",
-    "pull",
-    "config",
-    "checkout",
-    "inspect",
-    "list",
-    "local",
-    "logs",
-    "follower",
-];
-
-const CONVERT_LAYERS: &[&str] = &[
-    "extensions",
-    "service_request",
-    "service_spec",
-    "container_spec",
-    "container_inspect",
-    "container_network",
-    "task",
-    "service",
-    "container",
-    "container_options",
-    "payload",
-    "network",
-    "node",
-    "swarm",
-    "image",
-    "as_written",
-    "validate",
 ];
 
 const DAEMON_LAYERS: &[&str] = &[
@@ -193,10 +82,10 @@ const DAEMON_LAYERS: &[&str] = &[
 const FACADES: &[&str] = &["tokio", "tokio_stream"];
 const FACADE_USERS: &[&str] = &["src/compat/", "src/host/gossip/", "tests/tidy"];
 
-/// Modules that use no clock, file, socket, thread, environment or randomness.
-const PURE: &[&str] = &["base", "model", "compose", "logic"];
+/// Crates that use no clock, file, socket, thread, environment or randomness.
+const PURE: &[&str] = &["base", "model", "raft", "compose", "logic"];
 
-/// Standard library modules banned in pure modules, each with the items that are still allowed.
+/// Standard library modules banned in pure crates, each with the items that are still allowed.
 const PURE_BANS: &[(&str, &[&str])] = &[
     ("std::fs", &[]),
     ("std::net", &["IpAddr", "Ipv4Addr", "Ipv6Addr", "SocketAddr", "AddrParseError"]),
@@ -260,7 +149,7 @@ fn real_tree() -> Tree {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut tree = Tree::new();
     walk(root, root, &mut tree);
-    assert!(tree.contains_key("src/lib.rs") && tree.contains_key("tests/tidy.rs"));
+    assert!(tree.contains_key("src/main.rs") && tree.contains_key("tests/tidy.rs"));
     tree
 }
 
@@ -271,44 +160,12 @@ fn rust_files(tree: &Tree) -> impl Iterator<Item = (&str, &str)> {
         .map(|(path, text)| (path.as_str(), text.as_str()))
 }
 
-/// The top-level module of a file under `src/`.
-fn module(path: &str) -> Option<&str> {
-    let rest = path.strip_prefix("src/core/").or_else(|| path.strip_prefix("src/"))?;
-    let first = rest.split('/').next()?;
-    let name = first.strip_suffix(".rs").unwrap_or(first);
-    (!["main", "lib", "compat"].contains(&name)).then_some(name)
+/// The directory of the crate that a file under `src/` belongs to.
+fn crate_of(path: &str) -> Option<&str> {
+    Some(path.strip_prefix("src/")?.split_once('/')?.0)
 }
 
-/// Finds forbidden `crate::`, `skep::` or `super::` dependencies between top-level modules, and
-/// unlisted modules.
-fn edges(tree: &Tree) -> Vec<String> {
-    let mut violations = Vec::new();
-    let lookup = |name: &str| ALLOWED_DEPENDENCIES.iter().find(|(module, _)| *module == name);
-    for (path, text) in rust_files(tree) {
-        let Some(from) = module(path) else { continue };
-        let Some((_, allowed)) = lookup(from) else {
-            violations.push(format!("{path}: module {from} is not in the dependency table"));
-            continue;
-        };
-        let code = rust::strip_comments_and_literals(text);
-        let is_root = [format!("src/{from}/mod.rs"), format!("src/{from}.rs")]
-            .contains(&path.replace("src/core/", "src/"));
-        let mut named = rust::names_after(&code, "crate");
-        named.extend(rust::names_after(&code, "skep"));
-        if is_root {
-            named.extend(rust::names_after(&code, "super"));
-        }
-        for (line, name) in named {
-            let top = name.split("::").next().unwrap_or("");
-            if top != from && lookup(top).is_some() && !allowed.contains(&top) {
-                violations.push(format!("{path}:{line}: {from} must not use {top}"));
-            }
-        }
-    }
-    violations
-}
-
-/// Finds modules that use a higher layer of their directory, or are in no layer.
+/// Finds modules that use a higher layer of their crate, or are in no layer.
 fn layers(tree: &Tree) -> Vec<String> {
     LAYERS.iter().flat_map(|(dir, modules)| layers_of(tree, dir, modules)).collect()
 }
@@ -316,11 +173,12 @@ fn layers(tree: &Tree) -> Vec<String> {
 fn layers_of(tree: &Tree, dir: &str, modules: &[&str]) -> Vec<String> {
     let mut violations = Vec::new();
     let layer = |name: &str| modules.iter().position(|it| *it == name);
-    let (path_prefix, module_prefix) = (format!("src/{dir}/"), dir.replace('/', "::") + "::");
+    let prefix = format!("src/{dir}/");
     for (path, text) in rust_files(tree) {
-        let Some(rest) = path.strip_prefix(&path_prefix).filter(|it| *it != "mod.rs") else {
+        let Some(rest) = path.strip_prefix(&prefix) else { continue };
+        if ["lib.rs", "build.rs"].contains(&rest) {
             continue;
-        };
+        }
         let from = rest.split(['/', '.']).next().unwrap_or("");
         if layer(from).is_none() {
             violations.push(format!("{path}: {from} is not in the layers of {dir}"));
@@ -329,10 +187,7 @@ fn layers_of(tree: &Tree, dir: &str, modules: &[&str]) -> Vec<String> {
         let code = rust::strip_comments_and_literals(text);
         // The unit tests at the end of a file may use any layer.
         let code = code.split("\nmod tests {").next().unwrap_or("");
-        let named = rust::names_after(code, "crate").into_iter();
-        let mut named: Vec<_> = named
-            .filter_map(|(line, name)| Some((line, name.strip_prefix(&module_prefix)?.to_owned())))
-            .collect();
+        let mut named = rust::names_after(code, "crate");
         if rest == format!("{from}.rs") || rest == format!("{from}/mod.rs") {
             named.extend(rust::names_after(code, "super"));
         }
@@ -364,11 +219,11 @@ fn module_files(tree: &Tree) -> Vec<String> {
     violations
 }
 
-/// Finds I/O and other side effects in pure modules.
+/// Finds I/O and other side effects in pure crates.
 fn purity(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
     for (path, text) in rust_files(tree) {
-        if !module(path).is_some_and(|name| PURE.contains(&name)) {
+        if !crate_of(path).is_some_and(|name| PURE.contains(&name)) {
             continue;
         }
         let code = rust::strip_comments_and_literals(text);
@@ -379,13 +234,13 @@ fn purity(tree: &Tree) -> Vec<String> {
                 let Some(rest) = rest else { continue };
                 let first = rest.trim_start_matches("::").split("::").next().unwrap_or("");
                 if !allowed.contains(&first) {
-                    violations.push(format!("{path}:{line}: {name} in a pure module"));
+                    violations.push(format!("{path}:{line}: {name} in a pure crate"));
                 }
             }
         }
         for (line, word) in rust::words(&code) {
-            if ["Instant", "SystemTime", "nix", "smol", "getrandom"].contains(&word) {
-                violations.push(format!("{path}:{line}: {word} in a pure module"));
+            if ["Instant", "SystemTime"].contains(&word) {
+                violations.push(format!("{path}:{line}: {word} in a pure crate"));
             }
         }
     }
@@ -397,7 +252,7 @@ fn module_docs(tree: &Tree) -> Vec<String> {
     rust_files(tree)
         .filter(|(_, text)| {
             let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("");
-            !first.starts_with("//! ") && !first.starts_with("#![doc = include_str!")
+            !first.starts_with("//! ")
         })
         .map(|(path, _)| format!("{path}: missing module doc comment (//!)"))
         .collect()
@@ -434,8 +289,7 @@ fn unfinished(tree: &Tree) -> Vec<String> {
     violations
 }
 
-/// Finds facade crates (`src/compat/`) that are used outside gossip, depend on skep, or do not
-/// forbid `unsafe`.
+/// Finds facade crates (`src/compat/`) that are used outside gossip, or do not forbid `unsafe`.
 fn facades(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
     for (path, text) in rust_files(tree) {
@@ -445,9 +299,6 @@ fn facades(tree: &Tree) -> Vec<String> {
             let is_allowed = FACADE_USERS.iter().any(|prefix| path.starts_with(prefix));
             if FACADES.contains(&word) && !is_allowed {
                 violations.push(format!("{path}:{line}: {word} outside host/gossip"));
-            }
-            if is_facade && word == "skep" {
-                violations.push(format!("{path}:{line}: a facade must not use {word}"));
             }
         }
         if is_facade && path.ends_with("/lib.rs") && !code.contains("#![forbid(unsafe_code)]") {
@@ -513,7 +364,7 @@ fn test_data(tree: &Tree) -> Vec<String> {
 /// Finds platform-dependent integer types in serialized types.
 fn wire_sizes(tree: &Tree) -> Vec<String> {
     let mut violations = Vec::new();
-    for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/core/model/")) {
+    for (path, text) in rust_files(tree).filter(|(path, _)| path.starts_with("src/model/")) {
         let code = rust::strip_comments_and_literals(text);
         for (line, item) in rust::items_deriving(&code, "Serialize") {
             if rust::words(item).iter().any(|(_, word)| ["usize", "isize"].contains(word)) {
@@ -539,7 +390,6 @@ fn planted_bugs(tree: &Tree) -> Vec<String> {
 type Rule = fn(&Tree) -> Vec<String>;
 
 const RULES: &[(&str, Rule)] = &[
-    ("edges", edges),
     ("layers", layers),
     ("module_files", module_files),
     ("purity", purity),

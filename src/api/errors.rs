@@ -1,10 +1,10 @@
 //! Maps internal errors to Docker's HTTP status codes and messages.
 
-use crate::daemon::error::RequestError;
-use crate::daemon::executor::logs::LogsError;
-use crate::logic::manager::io::CommandError;
-use crate::model::error_code::ErrorCode;
-use crate::model::host_error::{ErrorKind, HostError};
+use skep_daemon::error::RequestError;
+use skep_daemon::executor::logs::LogsError;
+use skep_logic::manager::io::CommandError;
+use skep_model::error_code::ErrorCode;
+use skep_model::host_error::{ErrorKind, HostError};
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

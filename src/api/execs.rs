@@ -5,17 +5,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, TryRecvError, WeakSender};
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_daemon::engine::Engine;
+use skep_daemon::event_log::EventLog;
+use skep_daemon::executor::execs::ExecClient;
+use skep_model::engine::exec as json;
+use skep_model::event::Event;
+use skep_model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
 
 use super::detach_keys::DetachKeys;
 use super::errors::ApiError;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::daemon::engine::Engine;
-use crate::daemon::event_log::EventLog;
-use crate::daemon::executor::execs::ExecClient;
-use crate::model::engine::exec as json;
-use crate::model::event::Event;
-use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
 
 /// Maximum number of exec instances. At the limit, the oldest one that is not running is evicted;
 /// if all are running, creation fails.
@@ -264,9 +264,10 @@ fn poll_exit(output: &Receiver<ExecMessage>) -> Option<Option<i32>> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+    use skep_model::event::{Kind, Scope};
+
     use super::*;
-    use crate::base::id::TaskId;
-    use crate::model::event::{Kind, Scope};
 
     /// Returns `(running, exit code)` as inspect reports them for `state`.
     fn inspect_state(state: ExecState) -> (bool, Option<i32>) {

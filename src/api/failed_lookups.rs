@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::base::sync::Mutex;
-use crate::model::image::reference::Reference;
+use skep_base::sync::Mutex;
+use skep_model::image::reference::Reference;
 
 /// Failures that are kept. A further one replaces the oldest.
 const FAILURES_MAX: usize = 64;

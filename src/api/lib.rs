@@ -2,29 +2,38 @@
 //! `router` maps them to routes, `handlers` call the daemon, and `convert` translates between model
 //! types and JSON.
 //!
-//! This module makes no cluster decisions; the manager does, behind [`Engine`]. Only
+//! This crate makes no cluster decisions; the manager does, behind [`Engine`]. Only
 //! `server` depends on tiny_http, so it can be replaced in one file.
 //!
 //! **Threads.** One for the front end, tiny_http's own, and at most [`server::WORKERS_MAX`] handler
 //! threads.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+
+#[macro_use]
+extern crate skep_base;
+
 mod access;
 mod cluster_view;
 pub mod convert;
 mod detach_keys;
-pub mod errors;
+mod errors;
 mod execs;
 mod failed_lookups;
 pub mod front;
 mod handlers;
-pub mod lookup;
+mod lookup;
 pub mod metrics;
 mod pull_progress;
-pub mod query;
+mod query;
 mod random_name;
-pub mod request;
-pub mod respond;
-pub mod router;
+mod request;
+mod respond;
+mod router;
 pub mod server;
 mod socket;
 pub mod version;
@@ -36,16 +45,16 @@ use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 
-use crate::base::api_access::{ApiAccess, ApiView};
-use crate::base::sync::Mutex;
-use crate::daemon::engine::Engine;
-use crate::daemon::options::PEER_SOCKET;
 use access::Access;
 use cluster_view::ClusterView;
 use execs::ExecRegistry;
 use failed_lookups::FailedLookups;
 use front::{Clients, Limits, SocketKind};
 use pull_progress::PullProgress;
+use skep_base::api_access::{ApiAccess, ApiView};
+use skep_base::sync::Mutex;
+use skep_daemon::engine::Engine;
+use skep_daemon::options::PEER_SOCKET;
 
 /// The group whose members may use the public socket, where it exists.
 pub(crate) const SOCKET_GROUP: &str = "skep";

@@ -6,7 +6,7 @@ use super::errors::ApiError;
 
 /// An object that the input may match.
 #[derive(Clone, Debug)]
-pub struct Candidate<'a, T> {
+pub(crate) struct Candidate<'a, T> {
     /// The full ID.
     pub id: String,
     pub name: String,

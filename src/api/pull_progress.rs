@@ -6,17 +6,16 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_daemon::engine::Engine;
+use skep_daemon::rpc::RpcClient;
+use skep_logic::manager::io::View;
+use skep_model::engine::task::{PullStatus, Task};
+use skep_model::node::NodeState;
+use skep_model::status::Wait;
 use smol::LocalExecutor;
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::daemon::engine::Engine;
-use crate::daemon::rpc::RpcClient;
-use crate::logic::manager::io::View;
-use crate::model::engine::task::{PullStatus, Task};
-use crate::model::node::NodeState;
-use crate::model::status::Wait;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 

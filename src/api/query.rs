@@ -1,15 +1,16 @@
 //! Parses URL paths and queries: percent-encoding, parameters, and Docker's booleans and filters.
 //! No I/O.
 
+use skep_base::collections::BTreeMap;
+
 use super::errors::ApiError;
-use crate::base::collections::BTreeMap;
 
 /// Maximum number of query parameters.
 const PARAMETERS_MAX: usize = 64;
 
 /// A parsed query. If a name is repeated, the first value wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Query {
+pub(crate) struct Query {
     pairs: Vec<(String, String)>,
 }
 
@@ -200,8 +201,9 @@ impl Filters {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn both_forms_of_filters() {

@@ -1,6 +1,6 @@
 //! Generates a two-word name for a service created without one, as Docker's daemon does.
 
-use crate::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 const ADJECTIVES: [&str; 24] = [
     "amber", "bold", "brave", "bright", "busy", "calm", "clever", "cosy", "eager", "early",
@@ -28,8 +28,9 @@ pub(crate) fn pick(bits: u64, taken: &BTreeSet<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::name::Name;
+
     use super::*;
-    use crate::model::name::Name;
 
     #[test]
     fn names_are_valid_and_unused() {

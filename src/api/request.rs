@@ -3,12 +3,12 @@
 use std::io::Read;
 
 use serde::de::DeserializeOwned;
+use skep_model::engine::task::LOCAL_VIEW_HEADER;
 
 use super::errors::ApiError;
 use super::front::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER};
 use super::query::{Query, decode};
 use super::version::{API_VERSION, ApiVersion, split};
-use crate::model::engine::task::LOCAL_VIEW_HEADER;
 
 /// Maximum size of a JSON body. The HTTP front end enforces the same limit.
 const JSON_BYTES_MAX: u64 = 4 << 20;
@@ -169,8 +169,9 @@ impl_debug!(ApiRequest<'_> { method, path, .. });
 
 #[cfg(test)]
 mod tests {
+    use skep_model::engine::volume::VolumeCreate;
+
     use super::*;
-    use crate::model::engine::volume::VolumeCreate;
 
     fn parse(content_type: &str, body: &str) -> Result<VolumeCreate, String> {
         let headers = vec![("content-type".to_owned(), content_type.to_owned())];

@@ -3,14 +3,14 @@
 use std::io::{self, Write};
 
 use serde::Serialize;
+use skep_model::engine::{ErrorBody, Warnings};
+use skep_model::error_code;
 
 use super::errors::ApiError;
 use super::version::API_VERSION;
-use crate::model::engine::{ErrorBody, Warnings};
-use crate::model::error_code;
 
 /// A handler's response.
-pub enum Reply {
+pub(crate) enum Reply {
     /// A fully buffered response.
     Buffered {
         status: u16,
@@ -32,7 +32,7 @@ pub enum Reply {
 }
 
 /// Writes the body of a stream.
-pub type WriteBody = Box<dyn FnOnce(&mut StreamWriter) -> io::Result<()> + Send>;
+pub(crate) type WriteBody = Box<dyn FnOnce(&mut StreamWriter) -> io::Result<()> + Send>;
 
 impl Reply {
     /// 200 with JSON.
@@ -143,7 +143,7 @@ const fn reason(status: u16) -> &'static str {
 }
 
 /// The body of a stream: every `write` is one chunk and is flushed.
-pub struct StreamWriter {
+pub(crate) struct StreamWriter {
     inner: Box<dyn Write + Send>,
     chunked: bool,
     /// Is reused, because musl maps and unmaps a large allocation each time.

@@ -1,7 +1,8 @@
 //! Maps a method and path to an API route. No I/O.
 
+use skep_model::payload::PayloadKind::{self, Config, Secret};
+
 use super::access::Access;
-use crate::model::payload::PayloadKind::{self, Config, Secret};
 
 /// Declares [`Route`] from rows of `Variant: access`, so that every route has an access level.
 macro_rules! routes {
@@ -507,8 +508,9 @@ fn name_before<'a>(rest: &'a str, last: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn routes() {

@@ -10,8 +10,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, bind as bind_to, listen, socket,
 };
 use nix::sys::stat::{Mode, fchmod};
-
-use crate::base::io_error::ignore_not_found;
+use skep_base::io_error::ignore_not_found;
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 128;

@@ -5,14 +5,14 @@ use std::fmt;
 use super::errors::ApiError;
 
 /// The newest supported version, reported to clients.
-pub(crate) const API_VERSION: ApiVersion = ApiVersion(51);
+pub const API_VERSION: ApiVersion = ApiVersion(51);
 
 /// The oldest version accepted.
 pub(crate) const API_VERSION_MIN: ApiVersion = ApiVersion(24);
 
 /// A version 1.N of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct ApiVersion(pub u16);
+pub struct ApiVersion(pub u16);
 
 impl fmt::Display for ApiVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

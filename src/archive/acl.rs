@@ -26,7 +26,7 @@ const TAGS: [(u16, &str, bool); 6] = [
 
 const PERMISSIONS: [(u16, char); 3] = [(4, 'r'), (2, 'w'), (1, 'x')];
 
-pub(crate) fn is_acl(name: &[u8]) -> bool {
+pub fn is_acl(name: &[u8]) -> bool {
     name == ACCESS_ACL || name == DEFAULT_ACL
 }
 

@@ -31,25 +31,25 @@ const HEADER_BYTES: u64 = 3 * BLOCK as u64;
 
 /// The entries of a backup. The caller appends [`Backup::trailer`] if it accepts the result.
 #[derive(Debug)]
-pub(crate) struct Backup(Checksummed<Chain<Cursor<Vec<u8>>, Packer>>);
+pub struct Backup(Checksummed<Chain<Cursor<Vec<u8>>, Packer>>);
 
 impl Backup {
     /// `name` is `.` for a directory, or else the name of the single file. `skipped` has the paths of
     /// the entries to leave out, such as `./data`.
-    pub(crate) fn new(root: File, name: &[u8], skipped: Vec<PathBuf>) -> Result<Self> {
+    pub fn new(root: File, name: &[u8], skipped: Vec<PathBuf>) -> Result<Self> {
         let packer = Packer::exact(root, name)?.without(skipped);
         Ok(Self(Checksummed::new(Cursor::new(header::backup_mark()).chain(packer))))
     }
 
     /// Estimates the size of the backup of `directory`, without these absolute paths and without what
     /// it cannot read.
-    pub(crate) fn estimate(directory: &Path, skipped: &[PathBuf]) -> u64 {
+    pub fn estimate(directory: &Path, skipped: &[PathBuf]) -> u64 {
         let file = directory.metadata().ok().filter(|it| it.is_file());
         estimate(directory, skipped, DEPTH_MAX) + file.map_or(0, |it| it.len())
     }
 
     /// The end marker and the checksum.
-    pub(crate) fn trailer(mut self) -> Vec<u8> {
+    pub fn trailer(mut self) -> Vec<u8> {
         // A reader stops after the first block of the marker.
         self.0.hasher.update(&[0; BLOCK]);
         [header::trailer(), checksum_block(self.0.hasher.finalize())].concat()
@@ -79,7 +79,7 @@ fn estimate(directory: &Path, skipped: &[PathBuf], depth: usize) -> u64 {
 
 /// The directories below `root` with a matching name, relative to it. Follows no symbolic link, and
 /// skips what it cannot read and the absolute paths in `skipped`.
-pub(crate) fn find_directories(
+pub fn find_directories(
     root: &Path,
     skipped: &[PathBuf],
     matches: fn(&str) -> bool,
@@ -114,7 +114,7 @@ fn checksum_block(checksum: u32) -> Vec<u8> {
 ///
 /// # Errors
 /// If the archive is empty, truncated or damaged. The caller must then discard the directory.
-pub(crate) fn restore(source: &mut dyn Read, root: File) -> Result<Extracted> {
+pub fn restore(source: &mut dyn Read, root: File) -> Result<Extracted> {
     let mut source = Checksummed::new(source);
     let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
     let extracted = extract_exactly(&mut tar, &Tree::new(root, Symlinks::Refuse))?;
@@ -182,7 +182,7 @@ fn damaged(cause: &str) -> ArchiveError {
 ///
 /// # Errors
 /// [`ArchiveError::Read`] if `source` or `output` fails.
-pub(crate) fn copy_backup(source: &mut dyn Read, output: &mut dyn Write) -> Result<()> {
+pub fn copy_backup(source: &mut dyn Read, output: &mut dyn Write) -> Result<()> {
     let mut tee = Tee { source, output };
     let mut source = Checksummed::new(&mut tee as &mut dyn Read);
     let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();

@@ -12,7 +12,7 @@ const MAGIC_BYTES: usize = 6;
 const BUFFER_BYTES: usize = 128 * 1024;
 
 /// Decompresses a gzip or zstd stream; passes an uncompressed one through.
-pub(crate) fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn decompress<'a>(mut stream: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::with_capacity(MAGIC_BYTES);
     stream.by_ref().take(MAGIC_BYTES as u64).read_to_end(&mut magic)?;
     let unsupported = |name: &str| {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::base::error_chain;
+use skep_base::error_chain;
 
 pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
 
@@ -46,13 +46,13 @@ impl ArchiveError {
     }
 
     /// Converts the error of a stream, which may itself wrap an archive error.
-    pub(crate) fn from_stream(source: io::Error) -> Self {
+    pub fn from_stream(source: io::Error) -> Self {
         source.downcast().unwrap_or_else(Self::Read)
     }
 
     /// The message with all its causes.
     #[must_use]
-    pub(crate) fn full_text(&self) -> String {
+    pub fn full_text(&self) -> String {
         error_chain::format(self)
     }
 }

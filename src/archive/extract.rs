@@ -28,7 +28,7 @@ type Source<'a> = TarStream<&'a mut dyn Read>;
 
 /// Who owns the extracted files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub enum Owner {
     /// The user and group in the archive.
     Archive,
     /// This user and group.
@@ -41,13 +41,13 @@ pub(crate) enum Owner {
 /// Requires every path to start with the component `from`, and replaces that with `to`. An empty
 /// name stands for no component.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Rename<'a> {
+pub struct Rename<'a> {
     pub from: &'a [u8],
     pub to: &'a [u8],
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ExtractOptions<'a> {
+pub struct ExtractOptions<'a> {
     /// The existing destination directory, relative to the tree.
     pub directory: &'a [u8],
     pub rename: Rename<'a>,
@@ -58,11 +58,7 @@ pub(crate) struct ExtractOptions<'a> {
 
 /// Extracts the uncompressed archive `source` and reads it to its end. Returns the number of
 /// devices that [`Owner::Caller`] left out.
-pub(crate) fn extract(
-    mut source: impl Read,
-    tree: &Tree,
-    options: ExtractOptions<'_>,
-) -> Result<u64> {
+pub fn extract(mut source: impl Read, tree: &Tree, options: ExtractOptions<'_>) -> Result<u64> {
     let mut extractor = Extractor::new(tree, options, false)?;
     let mut tar = TarStream::new(&mut source as &mut dyn Read).with_sparse_files();
     let mut skipped_devices = 0;
@@ -81,7 +77,7 @@ pub(crate) fn extract(
 
 /// What an exact extraction found in the archive.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Extracted {
+pub struct Extracted {
     pub entries: u64,
     /// Whether an entry described the root directory.
     pub has_root: bool,

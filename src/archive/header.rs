@@ -84,7 +84,7 @@ fn extended_header(name: &[u8], flag: u8, data: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes the header of a file or directory that root owns and everyone may read.
-pub(crate) fn plain(kind: Kind, path: &str, size: u64) -> Vec<u8> {
+pub fn plain(kind: Kind, path: &str, size: u64) -> Vec<u8> {
     root_owned(kind, path, if kind == Kind::Directory { 0o755 } else { 0o644 }, size)
 }
 
@@ -105,13 +105,13 @@ pub(super) fn root_owned(kind: Kind, path: &str, mode: u32, size: u64) -> Vec<u8
 }
 
 /// The zeros that follow `size` bytes of data.
-pub(crate) fn padding(size: u64) -> Vec<u8> {
+pub fn padding(size: u64) -> Vec<u8> {
     let bytes = size.next_multiple_of(BLOCK as u64) - size;
     vec![0; usize::try_from(bytes).unwrap_or_default()]
 }
 
 /// The two empty blocks that end an archive.
-pub(crate) fn trailer() -> Vec<u8> {
+pub fn trailer() -> Vec<u8> {
     vec![0; 2 * BLOCK]
 }
 

@@ -8,17 +8,23 @@
 //! at any time. Every file is first opened with `O_PATH`, which has no side effects, and is then
 //! checked and used through that descriptor.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+
 mod acl;
 mod backup;
 mod decompress;
 mod error;
 mod exact;
 mod extract;
-pub(crate) mod header;
+pub mod header;
 mod listing;
-pub(crate) mod metadata;
-pub(crate) mod mounts;
-pub(crate) mod origin;
+pub mod metadata;
+pub mod mounts;
+pub mod origin;
 mod pack;
 mod privileged;
 mod reader;
@@ -27,13 +33,13 @@ mod sparse;
 mod tests;
 mod tree;
 
-pub(crate) use acl::is_acl;
-pub(crate) use backup::{Backup, copy_backup, find_directories, restore};
-pub(crate) use decompress::decompress;
+pub use acl::is_acl;
+pub use backup::{Backup, copy_backup, find_directories, restore};
+pub use decompress::decompress;
 pub use error::ArchiveError;
-pub(crate) use extract::{ExtractOptions, Extracted, Owner, Rename, extract};
-pub(crate) use listing::for_each_file;
-pub(crate) use pack::Packer;
-pub(crate) use privileged::Privileged;
-pub(crate) use reader::{Entry, Kind, TarStream};
-pub(crate) use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount};
+pub use extract::{ExtractOptions, Extracted, Owner, Rename, extract};
+pub use listing::for_each_file;
+pub use pack::Packer;
+pub use privileged::Privileged;
+pub use reader::{Entry, Kind, TarStream};
+pub use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount};

@@ -11,7 +11,7 @@ use super::reader::{Entry, Kind, TarStream};
 
 /// Visits each entry that is no directory, with its path without `./`. Reads only the headers of an
 /// uncompressed archive.
-pub(crate) fn for_each_file(archive: File, visit: &mut dyn FnMut(&Path, &Entry)) -> Result<()> {
+pub fn for_each_file(archive: File, visit: &mut dyn FnMut(&Path, &Entry)) -> Result<()> {
     let mut tar = TarStream::new(BufReader::new(archive)).with_sparse_files();
     while let Some(entry) = tar.next_entry()? {
         if entry.kind != Kind::Directory {

@@ -30,25 +30,25 @@ const HOST_XATTRS: [&[u8]; 4] =
     [b"security.selinux", b"security.ima", b"security.evm", b"security.SMACK64"];
 
 /// The names and values of extended attributes.
-pub(crate) type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// Allows capabilities, user attributes and ACLs. Rejects `trusted.*` and overlayfs attributes,
 /// which would let an archive redirect lookups into other layers.
-pub(crate) fn is_portable_xattr(name: &[u8]) -> bool {
+pub fn is_portable_xattr(name: &[u8]) -> bool {
     name == CAPABILITY
         || is_acl(name)
         || (name.starts_with(b"user.") && !name.starts_with(b"user.overlay."))
 }
 
 /// Allows all attributes except those that belong to the host or to one type of file system.
-pub(crate) fn is_volume_xattr(name: &[u8]) -> bool {
+pub fn is_volume_xattr(name: &[u8]) -> bool {
     let is_in = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| name.starts_with(prefix));
     is_acl(name) || (is_in(&[b"user.", b"trusted.", b"security."]) && !is_in(&HOST_XATTRS))
 }
 
 /// What a copy may lose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fidelity {
+pub enum Fidelity {
     /// Image layers and `cp` keep portable attributes. The file system may lack any of them except
     /// capabilities. A file keeps the ACL that it has inherited.
     Portable,
@@ -74,7 +74,7 @@ impl Fidelity {
 
 /// The metadata of a file. [`Self::apply`] skips the fields that are `None`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Metadata {
+pub struct Metadata {
     pub owner: Option<(u32, u32)>,
     /// `None` for a symbolic link.
     pub mode: Option<u32>,
@@ -85,7 +85,7 @@ pub(crate) struct Metadata {
 
 impl Metadata {
     /// The metadata in a tar header. Only regular files and directories get attributes.
-    pub(crate) fn of_entry(entry: &Entry) -> Self {
+    pub fn of_entry(entry: &Entry) -> Self {
         let has_xattrs = matches!(entry.kind, Kind::Regular | Kind::Directory);
         Self {
             owner: Some((entry.uid, entry.gid)),
@@ -97,7 +97,7 @@ impl Metadata {
 
     /// Gives this metadata to `file`, which may be an `O_PATH` descriptor. Returns false if the
     /// file system did not take the access ACL.
-    pub(crate) fn apply(&self, file: BorrowedFd<'_>, fidelity: Fidelity) -> io::Result<bool> {
+    pub fn apply(&self, file: BorrowedFd<'_>, fidelity: Fidelity) -> io::Result<bool> {
         // The owner is first, because a change of owner clears capabilities and set-ID bits.
         if let Some((uid, gid)) = self.owner {
             let (user, group) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
@@ -136,12 +136,12 @@ impl Metadata {
     }
 }
 
-pub(crate) fn mtime_of(stat: &std::fs::Metadata) -> (i64, u32) {
+pub fn mtime_of(stat: &std::fs::Metadata) -> (i64, u32) {
     (stat.mtime(), u32::try_from(stat.mtime_nsec()).unwrap_or_default())
 }
 
 /// Also sets the access time, except in an exact copy: its files must not look unused.
-pub(crate) fn set_mtime(
+pub fn set_mtime(
     file: BorrowedFd<'_>,
     (seconds, nanos): (i64, u32),
     fidelity: Fidelity,
@@ -195,7 +195,7 @@ fn list_xattrs(path: &Path) -> io::Result<Vec<u8>> {
     Ok(names)
 }
 
-pub(crate) fn remove_xattrs(file: BorrowedFd<'_>, is_removed: fn(&[u8]) -> bool) -> io::Result<()> {
+pub fn remove_xattrs(file: BorrowedFd<'_>, is_removed: fn(&[u8]) -> bool) -> io::Result<()> {
     let path = descriptor_path(&file);
     for name in list_xattrs(&path)?.split(|byte| *byte == 0).filter(|name| is_removed(name)) {
         match fs::removexattr(&path, name) {
@@ -207,7 +207,7 @@ pub(crate) fn remove_xattrs(file: BorrowedFd<'_>, is_removed: fn(&[u8]) -> bool)
 }
 
 /// Reads attributes in the order of their names. `file` may be an `O_PATH` descriptor.
-pub(crate) fn read_xattrs(file: &File, is_kept: fn(&[u8]) -> bool) -> io::Result<Xattrs> {
+pub fn read_xattrs(file: &File, is_kept: fn(&[u8]) -> bool) -> io::Result<Xattrs> {
     let path = descriptor_path(file);
     let (mut xattrs, mut value, mut bytes) = (Xattrs::new(), Vec::new(), 0);
     for name in list_xattrs(&path)?.split(|byte| *byte == 0).filter(|name| is_kept(name)) {

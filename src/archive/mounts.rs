@@ -9,26 +9,32 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 
-use crate::base::io_error::if_exists;
+use skep_base::io_error::if_exists;
 
-pub(crate) const MOUNTINFO: &str = "/proc/self/mountinfo";
+pub const MOUNTINFO: &str = "/proc/self/mountinfo";
 
 /// The most symbolic links that are followed in one path, as in the kernel. Further ones are kept.
 const LINKS_MAX: usize = 40;
 
 /// A mounted file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mounted {
-    pub(crate) point: PathBuf,
+pub struct Mounted {
+    pub point: PathBuf,
     /// `MAJOR:MINOR`.
-    pub(crate) device: PathBuf,
+    pub device: PathBuf,
     /// It mounts the real file system on demand.
-    pub(crate) is_automount: bool,
+    pub is_automount: bool,
 }
 
 impl Mounted {
+    /// Whether the mount point no longer leads to this file system.
+    pub fn is_lost(&self, table: &[Self]) -> bool {
+        let mut here = table.iter().filter(|it| it.point == self.point);
+        self.is_dead() || !here.any(|it| it.device == self.device || it.is_automount)
+    }
+
     /// Whether its disk was unplugged. The mount stays while anything uses it.
-    pub(crate) fn is_dead(&self) -> bool {
+    pub fn is_dead(&self) -> bool {
         let devices = Path::new("/sys/dev/block");
         !self.device.as_os_str().as_bytes().starts_with(b"0:")
             && devices.exists()
@@ -36,11 +42,11 @@ impl Mounted {
     }
 }
 
-pub(crate) fn table() -> io::Result<Vec<Mounted>> {
+pub fn table() -> io::Result<Vec<Mounted>> {
     Ok(parse(&fs::read(MOUNTINFO)?))
 }
 
-pub(crate) fn parse(mountinfo: &[u8]) -> Vec<Mounted> {
+pub fn parse(mountinfo: &[u8]) -> Vec<Mounted> {
     let mount = |line: &[u8]| {
         let is_automount = line.windows(10).any(|it| it == b" - autofs ");
         Some(Mounted {
@@ -52,14 +58,14 @@ pub(crate) fn parse(mountinfo: &[u8]) -> Vec<Mounted> {
     mountinfo.split(|byte| *byte == b'\n').filter_map(mount).collect()
 }
 
-pub(crate) fn listed_in_fstab() -> io::Result<Vec<PathBuf>> {
+pub fn listed_in_fstab() -> io::Result<Vec<PathBuf>> {
     // mount(8) reads the same variable.
     let fstab = std::env::var_os("LIBMOUNT_FSTAB").unwrap_or_else(|| "/etc/fstab".into());
     Ok(column(&if_exists(fs::read(fstab))?.unwrap_or_default(), 1))
 }
 
 /// The mount points without those of unplugged disks. Only `is_relevant` ones are checked for that.
-pub(crate) fn usable(table: Vec<Mounted>, is_relevant: &dyn Fn(&PathBuf) -> bool) -> Vec<PathBuf> {
+pub fn usable(table: Vec<Mounted>, is_relevant: &dyn Fn(&PathBuf) -> bool) -> Vec<PathBuf> {
     table
         .into_iter()
         .filter(|it| !is_relevant(&it.point) || !it.is_dead())
@@ -71,7 +77,7 @@ pub(crate) fn usable(table: Vec<Mounted>, is_relevant: &dyn Fn(&PathBuf) -> bool
 ///
 /// # Errors
 /// When a table cannot be read.
-pub(crate) fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
+pub fn missing_mount(path: &Path) -> io::Result<Option<PathBuf>> {
     let listed = listed_in_fstab()?;
     if listed.is_empty() {
         return Ok(None);
@@ -92,12 +98,12 @@ fn find_missing(path: &Path, listed: &[PathBuf], mounted: &[PathBuf]) -> Option<
 
 /// Follows the symbolic links in an absolute path. Unlike `canonicalize`, it accepts components
 /// that do not exist, such as those on an unmounted file system.
-pub(crate) fn resolve(path: &Path) -> PathBuf {
+pub fn resolve(path: &Path) -> PathBuf {
     resolve_with(path, &|link| fs::read_link(link).ok())
 }
 
 /// Like [`resolve`], with the links that `read_link` reports.
-pub(crate) fn resolve_with(path: &Path, read_link: &dyn Fn(&Path) -> Option<PathBuf>) -> PathBuf {
+pub fn resolve_with(path: &Path, read_link: &dyn Fn(&Path) -> Option<PathBuf>) -> PathBuf {
     let (mut resolved, mut rest, mut links) = (PathBuf::new(), path.to_owned(), 0);
     loop {
         let mut components = rest.components();
@@ -119,7 +125,7 @@ pub(crate) fn resolve_with(path: &Path, read_link: &dyn Fn(&Path) -> Option<Path
 }
 
 /// One column of a table in the format of fstab(5).
-pub(crate) fn column(table: &[u8], index: usize) -> Vec<PathBuf> {
+pub fn column(table: &[u8], index: usize) -> Vec<PathBuf> {
     let lines = table.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_start);
     let fields = lines.filter(|line| !line.starts_with(b"#")).filter_map(|line| {
         // `mountinfo` separates fields with one space, and escapes no control character but tab.

@@ -37,13 +37,13 @@ const DIRECTORIES_MAX: usize = 256;
 const VALUE_BYTES_MAX: usize = 64;
 
 /// Whether this is the name of the attribute.
-pub(crate) fn is_origin(name: &[u8]) -> bool {
+pub fn is_origin(name: &[u8]) -> bool {
     name == XATTR.as_bytes()
 }
 
 /// Which files a tree has. Directories, placeholders, sockets and lock files do not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Files {
+pub enum Files {
     #[default]
     None,
     /// All are in or below top-level entries whose names start with a dot.
@@ -82,7 +82,7 @@ impl Files {
 
 /// What an archive shows of one volume or bind source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Summary {
+pub struct Summary {
     /// Empty if the data has none.
     pub origin: String,
     pub files: Files,
@@ -93,7 +93,7 @@ impl Summary {
     ///
     /// # Errors
     /// If the archive cannot be read.
-    pub(crate) fn read(archive: &mut dyn Read, inner: &Path) -> Result<Self> {
+    pub fn read(archive: &mut dyn Read, inner: &Path) -> Result<Self> {
         let mut tar = TarStream::new(archive).with_sparse_files();
         let mut summary = Self::default();
         let mut is_first = true;
@@ -122,12 +122,12 @@ impl Summary {
         Ok(summary)
     }
 
-    pub(crate) fn is_from_damaged_copy(&self) -> bool {
+    pub fn is_from_damaged_copy(&self) -> bool {
         self.origin.starts_with(DAMAGED_PREFIX)
     }
 
     /// Whether a service has not started afresh between this copy and the `later` one.
-    pub(crate) fn has_origin_of(&self, later: &Self) -> bool {
+    pub fn has_origin_of(&self, later: &Self) -> bool {
         if self.files == Files::Visible {
             self.origin == later.origin
         } else {
@@ -144,7 +144,7 @@ fn without_suffix(origin: &str) -> &str {
 ///
 /// # Errors
 /// If the path cannot be read, or a file system that supports the attribute refuses it.
-pub(crate) fn renew_if_empty(path: &Path) -> io::Result<()> {
+pub fn renew_if_empty(path: &Path) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     let files = if metadata.is_dir() {
         find_files(path)?
@@ -165,12 +165,12 @@ pub(crate) fn renew_if_empty(path: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// As for [`set`].
-pub(crate) fn mark_damaged(path: &Path) -> io::Result<()> {
+pub fn mark_damaged(path: &Path) -> io::Result<()> {
     set(path, &format!("{DAMAGED_PREFIX}{:016x}", getrandom::u64()?))
 }
 
 /// The origin of the data at `path`, or an empty string.
-pub(crate) fn get(path: &Path) -> String {
+pub fn get(path: &Path) -> String {
     let mut buffer = [0; VALUE_BYTES_MAX];
     let length = getxattr(path, XATTR, &mut buffer[..]).unwrap_or(0);
     String::from_utf8_lossy(&buffer[..length]).into_owned()
@@ -180,7 +180,7 @@ pub(crate) fn get(path: &Path) -> String {
 ///
 /// # Errors
 /// If a file system that supports the attribute refuses the change.
-pub(crate) fn set(path: &Path, origin: &str) -> io::Result<()> {
+pub fn set(path: &Path, origin: &str) -> io::Result<()> {
     let result = if origin.is_empty() {
         removexattr(path, XATTR)
     } else {

@@ -28,7 +28,7 @@ const LINK_BYTES: usize = 64;
 
 /// A tar stream. A failed read wraps an [`ArchiveError`].
 #[derive(Debug)]
-pub(crate) struct Packer {
+pub struct Packer {
     /// Header or padding bytes that precede `content`.
     pending: Cursor<Vec<u8>>,
     content: Option<Content>,
@@ -64,7 +64,7 @@ struct Directory {
 
 impl Packer {
     /// Archives `file`, which may be an `O_PATH` descriptor, under `name`.
-    pub(crate) fn new(file: File, name: &[u8]) -> Result<Self> {
+    pub fn new(file: File, name: &[u8]) -> Result<Self> {
         Self::start(file, name, false)
     }
 

@@ -11,7 +11,7 @@ const SETGID: u32 = 0o2000;
 
 /// The device nodes of an archive, and its files that are setuid or setgid root.
 #[derive(Debug, Default)]
-pub(crate) struct Privileged {
+pub struct Privileged {
     pub count: u64,
     /// The path of the first one.
     pub first: String,
@@ -19,7 +19,7 @@ pub(crate) struct Privileged {
 
 impl Privileged {
     /// Reads only the headers of an uncompressed archive.
-    pub(crate) fn find(archive: File) -> Result<Self> {
+    pub fn find(archive: File) -> Result<Self> {
         let mut tar = TarStream::new(BufReader::new(archive)).with_sparse_files();
         let mut found = Self::default();
         while let Some(entry) = tar.next_entry()? {

@@ -20,7 +20,7 @@ pub(super) const BLOCK: usize = 512;
 
 /// The type of a tar entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Regular,
     HardLink,
     Symlink,
@@ -32,18 +32,18 @@ pub(crate) enum Kind {
 
 /// One entry's header, extensions applied.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
-    pub(crate) kind: Kind,
-    pub(crate) path: Vec<u8>,
-    pub(crate) link: Vec<u8>,
-    pub(crate) mode: u32,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    pub(crate) size: u64,
-    pub(crate) mtime: (i64, u32),
-    pub(crate) device: (u32, u32),
+pub struct Entry {
+    pub kind: Kind,
+    pub path: Vec<u8>,
+    pub link: Vec<u8>,
+    pub mode: u32,
+    pub uid: u32,
+    pub gid: u32,
+    pub size: u64,
+    pub mtime: (i64, u32),
+    pub device: (u32, u32),
     /// Also holds ACLs in text form, under their PAX keys.
-    pub(crate) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Values from the extended headers that precede an entry.
@@ -81,7 +81,8 @@ pub(super) enum Origin {
 }
 
 /// The stream; reading from it reads the current entry's data.
-pub(crate) struct TarStream<R> {
+#[derive(Debug)]
+pub struct TarStream<R> {
     inner: R,
     remaining: u64,
     padding: u64,
@@ -93,7 +94,7 @@ pub(crate) struct TarStream<R> {
 }
 
 impl<R: Read> TarStream<R> {
-    pub(crate) fn new(inner: R) -> Self {
+    pub fn new(inner: R) -> Self {
         Self {
             inner,
             remaining: 0,
@@ -129,7 +130,7 @@ impl<R: Read> TarStream<R> {
 
     /// Returns the next entry, or `None` at the end of the archive. Skips unread data of the
     /// previous entry.
-    pub(crate) fn next_entry(&mut self) -> Result<Option<Entry>> {
+    pub fn next_entry(&mut self) -> Result<Option<Entry>> {
         let mut extended = ExtendedHeaders::default();
         let mut budget = EXTENDED_BYTES_MAX;
         loop {
@@ -216,7 +217,7 @@ impl<R: Read> TarStream<R> {
     }
 
     /// Reads the rest of the stream, padding included, and returns the inner reader.
-    pub(crate) fn drain(mut self) -> Result<R> {
+    pub fn drain(mut self) -> Result<R> {
         self.remaining = 0;
         io::copy(&mut self.inner, &mut io::sink()).map_err(ArchiveError::from_stream)?;
         Ok(self.inner)

@@ -17,7 +17,7 @@ const RESOLVE_RETRIES_MAX: u32 = 128;
 
 /// How a [`Tree`] treats symbolic links in a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Symlinks {
+pub enum Symlinks {
     /// Resolves them as if the tree were the root file system. Magic links fail.
     InRoot,
     /// Fails with `ELOOP`.
@@ -26,19 +26,19 @@ pub(crate) enum Symlinks {
 
 /// An open root directory.
 #[derive(Debug)]
-pub(crate) struct Tree {
+pub struct Tree {
     root: File,
     symlinks: Symlinks,
 }
 
 impl Tree {
-    pub(crate) const fn new(root: File, symlinks: Symlinks) -> Self {
+    pub const fn new(root: File, symlinks: Symlinks) -> Self {
         Self { root, symlinks }
     }
 
     /// Opens `path` with `O_PATH`. Does not follow a symbolic link in the last component, unless
     /// the path ends with a slash.
-    pub(crate) fn open(&self, path: &[u8]) -> io::Result<File> {
+    pub fn open(&self, path: &[u8]) -> io::Result<File> {
         let resolve = match self.symlinks {
             Symlinks::InRoot => ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS,
             Symlinks::Refuse => ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS,
@@ -63,7 +63,7 @@ pub(super) fn open_child(directory: &File, name: &[u8]) -> io::Result<File> {
 }
 
 /// Like [`open_child`], but fails with `CrossesDevices` if the name is a mount point.
-pub(crate) fn open_child_on_same_mount(directory: &File, name: &[u8]) -> io::Result<File> {
+pub fn open_child_on_same_mount(directory: &File, name: &[u8]) -> io::Result<File> {
     open_path(directory, name, ResolveFlag::RESOLVE_NO_XDEV)
 }
 
@@ -80,7 +80,7 @@ fn open_path(directory: &File, path: &[u8], resolve: ResolveFlag) -> io::Result<
 }
 
 /// A path that leads to exactly this file, for system calls that reject `O_PATH` descriptors.
-pub(crate) fn descriptor_path(file: &impl AsFd) -> PathBuf {
+pub fn descriptor_path(file: &impl AsFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 

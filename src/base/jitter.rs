@@ -5,7 +5,7 @@
 //! delay, because the next delay may be longer. It is zero again at most two [`WINDOW`]s after the
 //! last delay.
 
-use crate::base::time::{Span, Time};
+use crate::time::{Span, Time};
 
 /// A delay up to this long adds no margin. It covers the longest heartbeat interval.
 const NORMAL_DELAY: Span = Span::from_millis(350);
@@ -24,7 +24,7 @@ const SENDERS_MAX: usize = 32;
 
 /// The time to add to a timeout, from the longest recent delay.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Margin {
+pub struct Margin {
     /// The number of the window with the last delay.
     window: u64,
     /// The margins from that window and from the one before it.
@@ -33,13 +33,13 @@ pub(crate) struct Margin {
 }
 
 impl Margin {
-    pub(crate) fn record(&mut self, now: Time, delay: Span) {
+    pub fn record(&mut self, now: Time, delay: Span) {
         let margin = Span(delay.0.saturating_sub(NORMAL_DELAY.0).saturating_mul(FACTOR));
         *self = self.aged(now);
         self.current = self.current.max(margin.min(MARGIN_MAX));
     }
 
-    pub(crate) fn get(self, now: Time) -> Span {
+    pub fn get(self, now: Time) -> Span {
         let Self { current, previous, .. } = self.aged(now);
         current.max(previous)
     }
@@ -57,7 +57,7 @@ impl Margin {
 /// A [`Margin`] from the gaps between the periodic messages of each sender. A gap counts when it
 /// ends, so a dead sender adds nothing. Nor does an outage that no margin would have covered.
 #[derive(Debug)]
-pub(crate) struct Gaps<Sender> {
+pub struct Gaps<Sender> {
     margin: Margin,
     /// Since when each sender's next message has been awaited.
     awaited: Vec<(Sender, Time)>,
@@ -71,7 +71,7 @@ impl<Sender> Default for Gaps<Sender> {
 
 impl<Sender: Copy + PartialEq> Gaps<Sender> {
     /// Starts a gap.
-    pub(crate) fn expect(&mut self, now: Time, sender: Sender) {
+    pub fn expect(&mut self, now: Time, sender: Sender) {
         self.awaited.retain(|(it, since)| *it != sender && now.since(*since) <= MARGIN_MAX);
         if self.awaited.len() < SENDERS_MAX {
             self.awaited.push((sender, now));
@@ -79,7 +79,7 @@ impl<Sender: Copy + PartialEq> Gaps<Sender> {
     }
 
     /// Ends the sender's gap, if one has started.
-    pub(crate) fn received(&mut self, now: Time, sender: Sender) {
+    pub fn received(&mut self, now: Time, sender: Sender) {
         let gap = self.forget(sender).map(|since| now.since(since));
         if let Some(gap) = gap.filter(|gap| *gap <= MARGIN_MAX) {
             self.margin.record(now, gap);
@@ -87,12 +87,12 @@ impl<Sender: Copy + PartialEq> Gaps<Sender> {
     }
 
     /// Discards the sender's gap, and returns its start.
-    pub(crate) fn forget(&mut self, sender: Sender) -> Option<Time> {
+    pub fn forget(&mut self, sender: Sender) -> Option<Time> {
         let index = self.awaited.iter().position(|(it, _)| *it == sender)?;
         Some(self.awaited.swap_remove(index).1)
     }
 
-    pub(crate) fn margin(&self, now: Time) -> Span {
+    pub fn margin(&self, now: Time) -> Span {
         self.margin.get(now)
     }
 }

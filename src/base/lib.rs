@@ -1,4 +1,5 @@
-//! Leaf utilities with no I/O and no domain logic.
+//! Utilities that every crate may use: time, IDs, seeded random numbers, collections, units, the
+//! frame format of all stored and transmitted data, and the shim's protocols. No I/O.
 
 #[macro_use]
 mod macros;
@@ -7,12 +8,14 @@ pub mod api_access;
 pub mod base64;
 pub mod collections;
 pub mod duration;
+pub mod encoding;
 pub mod error_chain;
 pub mod escape;
 pub mod exec_protocol;
 pub mod http_request;
 pub mod id;
 pub mod io_error;
+pub mod jitter;
 pub mod nearest;
 pub mod probe_protocol;
 pub mod rng;

@@ -1,4 +1,4 @@
-//! Macros that are in scope in all of `skep` and `skep-core`.
+//! Macros for `Debug` and for logging, which other crates import with `#[macro_use]`.
 
 /// Implements `Debug` without the fields that are secret, large or not printable.
 ///
@@ -37,7 +37,7 @@ macro_rules! log_err {
 #[macro_export]
 macro_rules! log_chain {
     ($level:ident, $error:expr, $($message:tt)+) => {{
-        use $crate::base::error_chain;
+        use $crate::error_chain;
         ::log::$level!("{}: {}", format_args!($($message)+), error_chain::format(&$error))
     }};
 }
@@ -47,7 +47,7 @@ macro_rules! log_chain {
 macro_rules! log_err_chain {
     ($level:ident, $result:expr) => {
         if let Err(error) = $result {
-            ::log::$level!("{}", $crate::base::error_chain::format(&error));
+            ::log::$level!("{}", $crate::error_chain::format(&error));
         }
     };
     ($level:ident, $result:expr, $($message:tt)+) => {

@@ -1,14 +1,27 @@
-//! Compresses the text files that `cli::embedded` includes in the binary.
+//! Compresses the text files that `embedded` includes in the binary.
+
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::print_stdout,
+    reason = "a build script uses the environment, files and stdout to communicate with cargo"
+)]
 
 use std::fs::{self, File};
-use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::{env, io};
 
 use flate2::Compression;
 use flate2::read::DeflateEncoder;
 
+fn main() -> io::Result<()> {
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    compress(Path::new("../docs"), &out.join("manual"))?;
+    compress(Path::new("commands/dashboard/page"), &out.join("dashboard"))
+}
+
 /// Replaces `target` with deflated copies of the files in `source` and its subdirectories.
-pub(crate) fn directory(source: &Path, target: &Path) -> io::Result<()> {
+fn compress(source: &Path, target: &Path) -> io::Result<()> {
     println!("cargo::rerun-if-changed={}", source.display());
     if target.exists() {
         fs::remove_dir_all(target)?;
@@ -17,7 +30,7 @@ pub(crate) fn directory(source: &Path, target: &Path) -> io::Result<()> {
     for entry in fs::read_dir(source)? {
         let entry = entry?;
         if entry.path().is_dir() {
-            directory(&entry.path(), &target.join(entry.file_name()))?;
+            compress(&entry.path(), &target.join(entry.file_name()))?;
         } else {
             let mut deflated = DeflateEncoder::new(File::open(entry.path())?, Compression::best());
             io::copy(&mut deflated, &mut File::create(target.join(entry.file_name()))?)?;

@@ -6,11 +6,12 @@
 use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
+use skep_base::escape;
+
 use super::client::Client;
 use super::error::{CliError, error_line, written};
 use super::live_view::{self, Mark};
 use super::message::with_own_names;
-use crate::base::escape;
 
 /// Default width when there is no terminal.
 const DEFAULT_COLUMNS: usize = 80;
@@ -54,7 +55,7 @@ pub(crate) enum Destination {
 
 /// The state of one command invocation.
 #[derive(Debug)]
-pub struct Context {
+pub(crate) struct Context {
     pub client: Client,
     out: BufWriter<Stdout>,
     destination: Destination,

@@ -5,10 +5,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use skep_base::escape;
+use skep_model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
+
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
 use super::{live_view, message};
-use crate::base::escape;
-use crate::model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
 
 /// Scripts for Docker may look for it. A terminal does not show it.
 const DAEMON_PREFIX: &str = "Error response from daemon: ";

@@ -2,10 +2,11 @@
 
 use std::io::{self, Cursor, Read};
 
+use skep_model::engine::stream::{FRAME_HEADER, StdStream};
+use skep_model::engine::volume::EXPORT_FRAME_BYTES_MAX;
+
 use super::error::error_line;
 use super::output::progress_bar::ProgressBar;
-use crate::model::engine::stream::{FRAME_HEADER, StdStream};
-use crate::model::engine::volume::EXPORT_FRAME_BYTES_MAX;
 
 /// The archive in the daemon's multiplexed stream. Yields only complete frames, so it always ends
 /// after a whole tar block.

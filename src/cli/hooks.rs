@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use crate::model::error_code::CodedError;
+use skep_model::error_code::CodedError;
 
 /// Host operations that the CLI delegates to its caller.
 #[derive(Clone, Copy, Debug)]

@@ -1,16 +1,17 @@
 //! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::args::image::Pull;
-use crate::cli::client::{Client, Payload, encode, nodes};
-use crate::cli::context::{Context, Destination};
-use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, ignore_not_found, report};
-use crate::cli::output::pull_progress;
-use crate::model::engine::image::{DistributionInspect, ImageInspect};
-use crate::model::engine::task::{Placement, Platform, TaskSpec};
-use crate::model::error_code::ErrorCode;
-use crate::model::image::reference::{Reference, has_tag, strip_digest};
+use skep_base::collections::BTreeSet;
+use skep_model::engine::image::{DistributionInspect, ImageInspect};
+use skep_model::engine::task::{Placement, Platform, TaskSpec};
+use skep_model::error_code::ErrorCode;
+use skep_model::image::reference::{Reference, has_tag, strip_digest};
+
+use crate::args::image::Pull;
+use crate::client::{Client, Payload, encode, nodes};
+use crate::context::{Context, Destination};
+use crate::credentials::registry_auth;
+use crate::error::{CliError, ignore_not_found, report};
+use crate::output::pull_progress;
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
 /// never pinned.
@@ -255,8 +256,9 @@ pub(crate) fn pull(args: &Pull, stored: Stored, ctx: &mut Context) -> Result<(),
 
 #[cfg(test)]
 mod tests {
+    use skep_model::engine::container_spec::ContainerSpec;
+
     use super::*;
-    use crate::model::engine::container_spec::ContainerSpec;
 
     #[test]
     fn pinned_image_is_copied_into_a_refetched_spec() {

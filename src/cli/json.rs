@@ -1,8 +1,9 @@
 //! Decodes the daemon's responses.
 
+use skep_model::engine::decode::read;
+use skep_model::engine::reflect::Reflect;
+
 use super::error::CliError;
-use crate::model::engine::decode::read;
-use crate::model::engine::reflect::Reflect;
 
 /// Decodes one JSON document. Unlike `serde_json::from_slice`, it adds almost no code for each `T`.
 pub(crate) fn decode<T: Reflect + Default>(

@@ -3,24 +3,34 @@
 //! It only uses the Engine API and keeps no state of its own. Other operations, such as starting or
 //! running a daemon, are injected as [`Hooks`].
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the CLI prints its output")]
+
+#[macro_use]
+extern crate skep_base;
+
 pub mod args;
 mod attach;
-pub mod client;
-pub mod commands;
-pub mod context;
-pub mod credentials;
+mod client;
+mod commands;
+mod context;
+mod credentials;
 mod defaults;
 mod deploy;
 mod embedded;
-pub mod error;
+mod error;
 mod export_stream;
 mod hooks;
 mod images;
-pub(crate) mod input;
+mod input;
 mod json;
 mod live_view;
 mod local_only;
-pub mod manual;
+mod manual;
 mod message;
 mod node_warnings;
 pub mod output;
@@ -34,6 +44,15 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use argh::{ArgsInfo, FromArgs};
+use args::swarm::{Swarm, SwarmCommand};
+use args::{Command, Skep};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use commands::backup::fuzz::header as fuzz_backup_header;
+use context::{Context, columns};
+use error::{CliError, error_line};
+pub use hooks::{CheckResult, Hooks, StartOptions, UpgradeOptions};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use message::fuzz::message as fuzz_message;
 
 use self::args::argv::{self, EarlyExit, Invocation};
 use self::args::help;
@@ -44,15 +63,6 @@ use self::commands::{
 };
 use self::defaults::{DEFAULT_HOST, DOCKER_HOST};
 use self::input::join_file;
-use args::swarm::{Swarm, SwarmCommand};
-use args::{Command, Skep};
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use commands::backup::fuzz::header as fuzz_backup_header;
-use context::{Context, columns};
-use error::{CliError, error_line};
-pub use hooks::{CheckResult, Hooks, StartOptions, UpgradeOptions};
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use message::fuzz::message as fuzz_message;
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";

@@ -7,10 +7,10 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::SigSet;
+use skep_base::escape;
+use skep_base::sync::Mutex;
 
 use super::text::ellipsis;
-use crate::base::escape;
-use crate::base::sync::Mutex;
 
 const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 const SPINNER: [char; 10] = ['⠋', '⠙', '⠹', '⠸', '⠼', '⠴', '⠦', '⠧', '⠇', '⠏'];

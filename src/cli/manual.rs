@@ -1,6 +1,6 @@
 //! The manual in `src/docs/`, embedded so that `skep help TOPIC` works offline.
 
-use crate::cli::embedded::{Embedded, embed};
+use crate::embedded::{Embedded, embed};
 
 /// One page of the manual.
 #[derive(Debug)]

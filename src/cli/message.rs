@@ -7,8 +7,9 @@
 use std::ops::Range;
 use std::sync::OnceLock;
 
+use skep_base::collections::BTreeMap;
+
 use super::text::capitalize;
-use crate::base::collections::BTreeMap;
 
 /// The words with which a remedy starts.
 const REMEDY_WORDS: &str = "add bring change check choose copy correct create deploy first fix free \
@@ -137,7 +138,7 @@ pub(crate) mod fuzz {
     use super::*;
 
     /// A message contains the user's names and paths. Its layout may change only the punctuation.
-    pub(crate) fn message(bytes: &[u8]) {
+    pub fn message(bytes: &[u8]) {
         let Ok(text) = str::from_utf8(bytes) else { return };
         let letters = |text: &str| text.to_uppercase().replace(|c: char| !c.is_alphanumeric(), "");
         if let Some(laid_out) = split_remedy(text, &str::to_owned) {

@@ -5,22 +5,23 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::escape;
+use skep_model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings};
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::engine::task::{Task, TaskSpec};
+use skep_model::node::NodeState;
+use skep_model::service::sharing::SERVICE_PREFIX;
+
 use super::client::Client;
 use super::client::nodes::{NodeClient, request_all};
 use super::client::query::Filters;
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::escape;
-use crate::cli::json;
-use crate::cli::text::{capitalize, ellipsis};
-use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings};
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::task::{Task, TaskSpec};
-use crate::model::node::NodeState;
-use crate::model::service::sharing::SERVICE_PREFIX;
+use crate::json;
+use crate::text::{capitalize, ellipsis};
 
 /// How long a command that does not wait for its tasks waits for warnings.
 const DETACHED_TIMEOUT_SECS: u64 = 1;
@@ -295,7 +296,7 @@ mod tests {
         let error = |status| {
             Err(CliError::Daemon {
                 status,
-                code: crate::model::error_code::ErrorCode::Other,
+                code: skep_model::error_code::ErrorCode::Other,
                 message: String::new(),
             })
         };

@@ -1,19 +1,20 @@
 //! Fetches tasks with their verdicts, groups them by slot, and describes them.
 
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::cli::client::query::Filters;
-use crate::cli::client::{Client, encode};
-use crate::cli::error::CliError;
-use crate::cli::output::age::parse_micros;
-use crate::cli::output::cause;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
-use crate::model::node::NodeState;
-use crate::model::service::UpdateState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+use skep_model::node::NodeState;
+use skep_model::service::UpdateState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
+use crate::client::query::Filters;
+use crate::client::{Client, encode};
+use crate::error::CliError;
+use crate::output::age::parse_micros;
+use crate::output::cause;
 
 /// The route that lists the tasks of the daemon's own node.
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";

@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 const UPDATE_PREFIX: &str = "skep-update-";
 const BACKUP_PREFIX: &str = "skep-backup-";

@@ -9,7 +9,7 @@ pub(super) const COMMAND_LINE: &str = "command line";
 
 /// Printed as `compose.yaml:12: services.web.ports: MESSAGE`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Diagnostic {
+pub struct Diagnostic {
     pub location: Location,
     /// The path of the key, such as `services.web.ports`. May be empty.
     pub key: String,
@@ -37,7 +37,7 @@ impl fmt::Display for Diagnostic {
 
 /// The errors and warnings found so far.
 #[derive(Debug, Default)]
-pub(crate) struct Diagnostics {
+pub struct Diagnostics {
     pub errors: Vec<Diagnostic>,
     pub warnings: Vec<Diagnostic>,
     /// One of the errors is that the search for a default file found none.

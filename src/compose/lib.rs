@@ -1,4 +1,7 @@
-//! Reads Compose files and translates them into the specs of a stack. This module performs no I/O.
+//! Reads Compose files and translates them into the specs of a stack. This crate performs no I/O.
+
+#[macro_use]
+extern crate skep_base;
 
 pub mod diagnostic;
 pub mod load;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use crate::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 /// A line of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,26 +56,26 @@ impl Node {
 
     /// The entry `key` of a mapping, unless it is absent or null.
     #[must_use]
-    pub(crate) fn get(&self, key: &str) -> Option<&Self> {
+    pub fn get(&self, key: &str) -> Option<&Self> {
         let Value::Map(map) = &self.value else { return None };
         map.get(key).filter(|node| !matches!(node.value, Value::Null))
     }
 
     /// The entries of a mapping in key order. Other values have none.
-    pub(crate) fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
+    pub fn entries(&self) -> impl Iterator<Item = (&str, &Self)> {
         let map = if let Value::Map(map) = &self.value { Some(map) } else { None };
         map.into_iter().flatten().map(|(key, node)| (key.as_str(), node))
     }
 
     /// The items of a list. Other values have none.
     #[must_use]
-    pub(crate) fn items(&self) -> &[Self] {
+    pub fn items(&self) -> &[Self] {
         if let Value::List(items) = &self.value { items } else { &[] }
     }
 
     /// The text of a string.
     #[must_use]
-    pub(crate) fn as_str(&self) -> Option<&str> {
+    pub fn as_str(&self) -> Option<&str> {
         if let Value::String(text) = &self.value { Some(text) } else { None }
     }
 
@@ -92,17 +92,17 @@ impl Node {
     }
 
     /// The string in the entry `key` of a mapping.
-    pub(crate) fn str_at(&self, key: &str) -> Option<&str> {
+    pub fn str_at(&self, key: &str) -> Option<&str> {
         self.get(key)?.as_str()
     }
 
     /// The items of the list in the entry `key` of a mapping.
-    pub(crate) fn items_at(&self, key: &str) -> &[Self] {
+    pub fn items_at(&self, key: &str) -> &[Self] {
         self.get(key).map_or(&[], Self::items)
     }
 
     /// The entries of the mapping in the entry `key` of a mapping.
-    pub(crate) fn entries_at(&self, key: &str) -> impl Iterator<Item = (&str, &Self)> {
+    pub fn entries_at(&self, key: &str) -> impl Iterator<Item = (&str, &Self)> {
         self.get(key).into_iter().flat_map(Self::entries)
     }
 

@@ -5,9 +5,10 @@
 
 use std::mem::ManuallyDrop;
 
+use skep_base::collections::BTreeSet;
+
 use super::node::{Node, Value};
 use super::project::Project;
-use crate::base::collections::BTreeSet;
 
 /// YAML allows no longer key without a `?` before it.
 const IMPLICIT_KEY_BYTES_MAX: usize = 1000;
@@ -23,7 +24,7 @@ pub enum Format {
 
 /// Prints `project`. If it `is_interpolated`, each `$` in a value is escaped as `$$`.
 #[must_use]
-pub(crate) fn print(project: Project, format: Format, is_interpolated: bool) -> String {
+pub fn print(project: Project, format: Format, is_interpolated: bool) -> String {
     let mut root = project.root;
     if is_interpolated {
         escape_dollars(&mut root);
@@ -80,7 +81,7 @@ fn escape_dollars(node: &mut Node) {
     }
 }
 
-pub(crate) fn json(node: Node) -> serde_json::Value {
+pub fn json(node: Node) -> serde_json::Value {
     match node.value {
         Value::Null => serde_json::Value::Null,
         Value::Bool(flag) => flag.into(),

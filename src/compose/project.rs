@@ -3,8 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+
 use super::node::{Node, Value};
-use crate::base::collections::{BTreeMap, BTreeSet};
 
 /// Reads the files that a project refers to.
 pub trait Files {
@@ -67,7 +68,7 @@ pub struct Project {
 }
 
 /// Whether a variable such as `COMPOSE_REMOVE_ORPHANS` is true.
-pub(crate) fn is_enabled(environment: &BTreeMap<String, String>, name: &str) -> bool {
+pub fn is_enabled(environment: &BTreeMap<String, String>, name: &str) -> bool {
     environment.get(name).is_some_and(|it| it == "1" || it.eq_ignore_ascii_case("true"))
 }
 
@@ -89,7 +90,7 @@ pub(super) fn references<'a>(service: &'a Node, section: &str) -> Vec<(&'a str, 
     sources.chain(service.entries_at(section)).collect()
 }
 
-pub(crate) fn resolve_path(directory: &Path, home: Option<&String>, text: &str) -> PathBuf {
+pub fn resolve_path(directory: &Path, home: Option<&String>, text: &str) -> PathBuf {
     super::translate::clean(&match Path::new(text).strip_prefix("~").ok().zip(home) {
         Some((rest, home)) => Path::new(home).join(rest),
         None => directory.join(text),
@@ -97,10 +98,7 @@ pub(crate) fn resolve_path(directory: &Path, home: Option<&String>, text: &str) 
 }
 
 /// `names`, and all that they lead to through `next`.
-pub(crate) fn closure(
-    mut names: Vec<String>,
-    next: &dyn Fn(&str) -> Vec<String>,
-) -> BTreeSet<String> {
+pub fn closure(mut names: Vec<String>, next: &dyn Fn(&str) -> Vec<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     while let Some(name) = names.pop() {
         if found.insert(name.clone()) {
@@ -134,19 +132,19 @@ impl Project {
     }
 
     /// Removes the skipped services.
-    pub(crate) fn remove_skipped(&mut self) {
+    pub fn remove_skipped(&mut self) {
         for key in std::mem::take(&mut self.skipped) {
             self.root.visit_mut(&["services"], &mut |services| drop(services.remove(&key)));
         }
     }
 
     /// The absolute path of one in the file.
-    pub(crate) fn resolve(&self, text: &str) -> PathBuf {
+    pub fn resolve(&self, text: &str) -> PathBuf {
         resolve_path(&self.directory, self.environment.get("HOME"), text)
     }
 
     /// Makes the paths of binds, build contexts, secrets and configs absolute.
-    pub(crate) fn resolve_paths(&mut self) {
+    pub fn resolve_paths(&mut self) {
         let (directory, home) = (&self.directory, self.environment.get("HOME"));
         let mut resolve = |node: &mut Node| {
             let is_local = |it: &&str| !it.contains(':') && !it.starts_with(['$', '{']);

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use skep_model::engine::Labels;
+use skep_model::engine::network::NetworkCreate;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::standby::StandbyRequest;
+use skep_model::image::platform::Platform;
+
 use super::diagnostic::Diagnostics;
 use super::node::Location;
-use crate::model::engine::Labels;
-use crate::model::engine::network::NetworkCreate;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::standby::StandbyRequest;
-use crate::model::image::platform::Platform;
-pub(crate) use crate::model::local_data::LABEL_NAMESPACE;
 
 /// Starts a network mode that names a container outside the file. A deploy resolves it to a service.
-pub(crate) const CONTAINER_PREFIX: &str = "container:";
+pub const CONTAINER_PREFIX: &str = "container:";
 
 /// Whose behaviour applies where a file is silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,18 +51,18 @@ pub struct Origin {
 
 impl Origin {
     /// Records an error at this key.
-    pub(crate) fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
         diagnostics.error(&self.location, &self.key, message);
     }
 
     /// Records a warning at this key.
-    pub(crate) fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
         diagnostics.warning(&self.location, &self.key, message);
     }
 }
 
 /// The start of the constraints that `platform` becomes.
-pub(crate) const ARCHITECTURE_CONSTRAINT: &str = "node.platform.arch";
+pub const ARCHITECTURE_CONSTRAINT: &str = "node.platform.arch";
 
 /// A service, and what a deploy needs to know beyond its spec.
 #[derive(Clone, Debug, Default)]
@@ -144,7 +144,7 @@ impl Condition {
         ["service_started", "service_healthy", "service_completed_successfully"];
 
     /// An unknown name means the default.
-    pub(crate) fn from_name(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         let mut others = [Self::Healthy, Self::Completed].into_iter();
         others.find(|it| Self::NAMES[*it as usize] == name).unwrap_or(Self::Started)
     }
@@ -162,7 +162,7 @@ pub enum ResolveImage {
 
 impl ResolveImage {
     /// The meaning of a `pull_policy`.
-    pub(crate) fn from_policy(policy: &str) -> Option<Self> {
+    pub fn from_policy(policy: &str) -> Option<Self> {
         match policy {
             "always" => Some(Self::Always),
             "missing" | "if_not_present" => Some(Self::Changed),

@@ -2,12 +2,12 @@
 
 use std::sync::mpsc::SyncSender;
 
-use crate::base::error_chain;
-use crate::logic::manager::io::CommandError;
-use crate::model::error_code::CodedError;
+use skep_base::error_chain;
+use skep_logic::manager::io::CommandError;
+use skep_model::error_code::CodedError;
 
 /// The channel on which an API thread waits for its response.
-pub(crate) type Responder<T> = SyncSender<Result<T, RequestError>>;
+pub type Responder<T> = SyncSender<Result<T, RequestError>>;
 
 /// Sends a response. A caller that has disconnected is not an error.
 pub(crate) fn reply<T>(responder: &Responder<T>, result: Result<T, RequestError>) {

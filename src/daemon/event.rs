@@ -1,11 +1,12 @@
 //! The items of the event loop's queue.
 
+use skep_logic::node;
+use skep_model::load::NodeLoad;
+
 use super::executor::ExecutorEvent;
 use super::requests::Request;
 use super::rpc::RpcEvent;
 use super::storage::log_thread::LogEvent;
-use crate::logic::node;
-use crate::model::load::NodeLoad;
 
 /// An input to the event loop from the rest of the process.
 #[derive(Debug)]

@@ -8,12 +8,11 @@ use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
-
-use crate::base::sync::Mutex;
-use crate::model::event::Event;
+use skep_base::sync::Mutex;
+use skep_model::event::Event;
 
 /// Maximum number of retained events; the oldest are evicted.
-pub(crate) const EVENTS_MAX: usize = 1_024;
+pub const EVENTS_MAX: usize = 1_024;
 
 /// Maximum total text of the retained events; the oldest are evicted, but never the newest.
 const TEXT_BYTES_MAX: usize = 1 << 20;
@@ -23,14 +22,14 @@ const BATCH_MAX: usize = 32;
 
 /// An event with the time at which this node published it.
 #[derive(Debug)]
-pub(crate) struct Record {
-    pub(crate) time: Timestamp,
-    pub(crate) event: Event,
+pub struct Record {
+    pub time: Timestamp,
+    pub event: Event,
 }
 
 /// The sequence number of a subscriber's next event.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Cursor {
+pub enum Cursor {
     /// Whichever event is the oldest at the first read.
     Oldest,
     At(u64),
@@ -39,7 +38,7 @@ pub(crate) enum Cursor {
 /// Events were evicted before the subscriber read them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an event subscriber fell behind and missed {missed} events")]
-pub(crate) struct Lagged {
+pub struct Lagged {
     missed: u64,
 }
 
@@ -86,13 +85,13 @@ impl EventLog {
     }
 
     /// A cursor that skips the retained events.
-    pub(crate) fn end(&self) -> Cursor {
+    pub fn end(&self) -> Cursor {
         Cursor::At(self.ring.lock().end())
     }
 
     /// Returns the next events and advances `cursor`. If there are none, waits for one, for the
     /// `timeout`, or until `cancelled` returns true.
-    pub(crate) fn read(
+    pub fn read(
         &self,
         cursor: &mut Cursor,
         timeout: Duration,
@@ -116,7 +115,7 @@ impl EventLog {
     }
 
     /// Makes waiting subscribers check whether they were cancelled.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         // With the lock held, no subscriber is between its check and its wait.
         let _ring = self.ring.lock();
         self.changed.notify_all();
@@ -125,8 +124,9 @@ impl EventLog {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::event::{Kind, Scope};
+
     use super::*;
-    use crate::model::event::{Kind, Scope};
 
     fn event(id: usize) -> Event {
         Event::new(Kind::Volume, Scope::Local, "create", &id)

@@ -9,6 +9,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::sync::RwLock;
+use skep_host::runtime::Runtime;
+use skep_logic::manager::io::CommandError;
+use skep_logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
+use skep_logic::worker::io::RefusedPort;
 
 use super::error::{RequestError, Responder};
 use super::event::Event;
@@ -16,12 +22,6 @@ use super::executor::ExecutorEvent;
 use super::host::Host;
 use super::requests::Request;
 use super::rpc::RpcClient;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::sync::RwLock;
-use crate::host::runtime::Runtime;
-use crate::logic::manager::io::CommandError;
-use crate::logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
-use crate::logic::worker::io::RefusedPort;
 
 /// The API's handle to the daemon. Cheap to clone.
 #[derive(Clone, Debug)]

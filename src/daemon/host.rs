@@ -5,6 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use skep_base::io_error::if_exists;
+use skep_base::sync::Mutex;
+use skep_host::cgroup_home;
+use skep_host::dataplane::DataplaneConfig;
+use skep_host::images::{ImageStore, RegistryConfig};
+use skep_host::net::{Net, NetConfig};
+use skep_host::runtime::{Runtime, RuntimeConfig};
+use skep_host::secrets::sealed_copies::SealedCopies;
+use skep_logic::worker::io::RefusedPort;
+use skep_model::protocol::peer::ManagerAddress;
+use skep_os::clock::Clock;
+use skep_os::disk::layout::{DataRoot, ExecRoot};
+use skep_os::disk::lock::RootLock;
+use skep_os::entropy;
+use skep_os::failpoint::{self, NoSuchPoint};
+
 use super::config::Config;
 use super::error::{Fatal, OrFatal};
 use super::event_log::EventLog;
@@ -16,20 +32,6 @@ use super::storage::mesh_cache::MeshCache;
 use super::storage::node_files;
 use super::storage::stale_images::StaleImages;
 use super::storage::writer::StateWriter;
-use crate::base::io_error::if_exists;
-use crate::base::sync::Mutex;
-use crate::host::dataplane::DataplaneConfig;
-use crate::host::disk::layout::{DataRoot, ExecRoot};
-use crate::host::disk::lock::RootLock;
-use crate::host::images::{ImageStore, RegistryConfig};
-use crate::host::net::{Net, NetConfig};
-use crate::host::os::clock::Clock;
-use crate::host::os::failpoint::{self, NoSuchPoint};
-use crate::host::os::{cgroup_home, entropy};
-use crate::host::runtime::{Runtime, RuntimeConfig};
-use crate::host::secrets::sealed_copies::SealedCopies;
-use crate::logic::worker::io::RefusedPort;
-use crate::model::protocol::peer::ManagerAddress;
 
 /// Timeout for the proxy to start or to apply a routing table.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -198,7 +200,7 @@ pub(crate) fn empty_dir(dir: &std::path::Path) -> Result<(), Fatal> {
     let Some(entries) = if_exists(std::fs::read_dir(dir)).map_err(failed)? else { return Ok(()) };
     for entry in entries {
         let path = entry.map_err(failed)?.path();
-        crate::host::os::tree::remove_tree(&path).map_err(failed)?;
+        skep_os::tree::remove_tree(&path).map_err(failed)?;
     }
     Ok(())
 }
@@ -226,8 +228,8 @@ fn build_id(exe: &std::path::Path) -> Result<String, Fatal> {
     ))
 }
 
-fn platform(node_platform: &crate::model::node::Platform) -> crate::host::images::Platform {
-    crate::host::images::Platform {
+fn platform(node_platform: &skep_model::node::Platform) -> skep_model::image::platform::Platform {
+    skep_model::image::platform::Platform {
         os: node_platform.os.clone(),
         architecture: node_platform.arch.clone(),
         variant: node_platform.variant.clone(),

@@ -11,18 +11,21 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::sync::Mutex;
+use skep_host::images::{InUse, Trigger};
+use skep_logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::collection::{ImageNames, ImageUses, LocalImage};
+use skep_model::image::digest::Digest;
+use skep_model::image::report::Removed;
+
 use super::engine::membership::Membership;
 use super::handle::{Handle, Shared, SwarmState};
 use super::host::Host;
 use super::storage::records;
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::sync::Mutex;
-use crate::host::images::{ErrorKind, InUse, Removed, Trigger};
-use crate::logic::image_gc::{self, Kept, Plan, Situation, TaskUse};
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::image::collection::{ImageNames, ImageUses, LocalImage};
-use crate::model::image::digest::Digest;
 
 /// An unchanged warning is logged at most this often, since a task retries its pull.
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);

@@ -24,6 +24,15 @@
 //! requests, status, node_info, options, error, sink
 //! ```
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+
+#[macro_use]
+extern crate skep_base;
+
 pub mod config;
 mod discovery;
 pub mod engine;
@@ -56,6 +65,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use nix::sys::stat::{Mode, umask};
+use skep_base::error_chain;
+use skep_host::install;
 
 use self::config::Config;
 pub use self::error::Fatal;
@@ -65,9 +76,7 @@ use self::lifecycle::Lifecycle;
 use self::options::Options;
 use self::storage::damage::Remedy;
 use self::storage::identity::Identity;
-use crate::base::error_chain;
-use crate::daemon::error::OrFatal;
-use crate::host::{install, os};
+use crate::error::OrFatal;
 
 /// Capacity of the event queue. When it is full, internal threads block and API requests fail as
 /// busy.
@@ -91,24 +100,24 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
         Err((text, code)) => {
             let mut text = text;
             text.push('\n');
-            os::log::print_plain(&text, code != 0);
+            skep_os::log::print_plain(&text, code != 0);
             return ExitCode::from(code);
         }
     };
     if config.options.validate {
         for warning in &config.warnings {
-            os::log::print_plain(&format!("WARNING: {warning}\n"), true);
+            skep_os::log::print_plain(&format!("WARNING: {warning}\n"), true);
         }
-        os::log::print_plain("configuration OK\n", false);
+        skep_os::log::print_plain("configuration OK\n", false);
         return ExitCode::SUCCESS;
     }
     if let Some(file) = &config.options.clock_offset {
-        os::clock::set_offset_file(file.clone());
+        skep_os::clock::set_offset_file(file.clone());
     }
     // Use Docker's umask. With one inherited from a hardened shell, only root could read a
     // container's files.
     umask(Mode::from_bits_truncate(0o022));
-    os::log::init();
+    skep_os::log::init();
     config.warnings.iter().for_each(|warning| log::warn!("{warning}"));
     if let Some(level) = config.log_level {
         log::set_max_level(level);
@@ -121,8 +130,8 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
 
 fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> Result<(), Fatal> {
     let options = &config.options;
-    log_err!(warn, os::process::raise_nofile_limit(), "cannot raise the limit of open files");
-    os::code_lock::lock_used_code();
+    log_err!(warn, skep_os::process::raise_nofile_limit(), "cannot raise the limit of open files");
+    skep_os::code_lock::lock_used_code();
     lifecycle::signals::block().or_fatal("cannot block signals")?;
     let host = Arc::new(Host::open(config)?);
     let mut metrics_listener = bind_metrics(options)?;
@@ -155,15 +164,15 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     let lifecycle_loop =
         Lifecycle { host: &host, shared: &shared, events: &events, start_api: &mut start }
             .run(identity);
-    os::log::never_block();
-    os::reactor::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;
+    skep_os::log::never_block();
+    skep_os::reactor::block_on(smol::future::or(lifecycle_loop, install::notify::run_watchdog()))?;
     install::notify::stopping();
     if let Some(stop) = api {
         stop();
     }
     // Their trace instances would outlive the process.
     host.runtime.volumes().drop_indexes(&|_| false);
-    os::cgroup_home::hand_over_children();
+    skep_host::cgroup_home::hand_over_children();
     log::info!("stopped; containers and published ports keep running");
     Ok(())
 }

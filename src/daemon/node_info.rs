@@ -7,17 +7,16 @@ use std::sync::Once;
 
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_host::net::{reachable_subnets, reload_name_servers};
+use skep_host::runtime::Runtime;
+use skep_logic::manager::wire::DESCRIPTION_BYTES_MAX;
+use skep_model::node::{DEVICES_MAX, NodeDescription, Platform};
+use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume};
+use skep_os::device_events::is_host_device;
 
-use crate::base::collections::BTreeSet;
-use crate::daemon::options::Options;
-use crate::host::images;
-use crate::host::net::{reachable_subnets, reload_name_servers};
-use crate::host::os::device_events::is_host_device;
-use crate::host::runtime::Runtime;
-use crate::logic::manager::wire::DESCRIPTION_BYTES_MAX;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::node::{DEVICES_MAX, NodeDescription, Platform};
-use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume};
+use crate::options::Options;
 
 /// Static information about the host and the daemon.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +39,7 @@ pub struct HostInfo {
 
 impl HostInfo {
     /// Whether the kernel enforces limits of this kind.
-    pub(crate) fn can_limit(&self, kind: &str) -> bool {
+    pub fn can_limit(&self, kind: &str) -> bool {
         !self.unsupported_limits.contains(&kind)
     }
 }
@@ -243,8 +242,8 @@ fn is_device(kind: FileType) -> bool {
 /// Maps `uname -m` output to Docker's platform names, as used for image selection.
 #[must_use]
 pub(crate) fn platform(machine: &str) -> Platform {
-    let images::Platform { os, architecture, variant } =
-        images::Platform::for_binary(std::env::consts::ARCH, machine);
+    let skep_model::image::platform::Platform { os, architecture, variant } =
+        skep_model::image::platform::Platform::for_binary(std::env::consts::ARCH, machine);
     Platform { os, arch: architecture, variant }
 }
 
@@ -263,8 +262,9 @@ fn os_name() -> String {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use skep_logic::manager::wire;
+
     use super::*;
-    use crate::logic::manager::wire;
 
     #[test]
     fn devices_and_their_directories_are_listed_sorted() {

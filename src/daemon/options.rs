@@ -4,11 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use argh::{ArgsInfo, FromArgs};
-
-use crate::base::{error_chain, nearest};
-use crate::host::flag_help;
-use crate::host::images;
-use crate::model::resource::Generic;
+use skep_base::{error_chain, nearest};
+use skep_host::flag_help;
+use skep_host::images;
+use skep_model::resource::Generic;
 
 /// Default directory for persistent state.
 pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
@@ -17,7 +16,7 @@ pub const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";
 pub const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
 /// The socket in the exec root at which the API serves the requests that managers forward.
-pub(crate) const PEER_SOCKET: &str = "peer.sock";
+pub const PEER_SOCKET: &str = "peer.sock";
 
 /// The default of `--metrics-addr`. A systemd drop-in can set it without repeating `ExecStart=`.
 const METRICS_ADDR_VARIABLE: &str = "SKEP_METRICS_ADDR";

@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::restore::ReturningNode;
+use skep_logic::standby;
+use skep_logic::store::Store;
+use skep_logic::volume_moves::io::Progress;
+use skep_logic::worker::{Containers, LocalCommand};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::node::{Availability, Role};
+use skep_model::security::unlock_key::UnlockKey;
+use skep_model::security::validity::CERTIFICATE_LIFETIME_MIN;
+use skep_model::task::Task;
+use skep_model::volume_move::Phase;
+
 use super::error::{RequestError, Responder, reply};
 use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Span;
-use crate::logic::manager::io::{Command, Reply, View};
-use crate::logic::restore::ReturningNode;
-use crate::logic::standby;
-use crate::logic::store::Store;
-use crate::logic::volume_moves::io::Progress;
-use crate::logic::worker::{Containers, LocalCommand};
-use crate::model::cluster::BootstrapOptions;
-use crate::model::node::{Availability, Role};
-use crate::model::security::unlock_key::UnlockKey;
-use crate::model::security::validity::CERTIFICATE_LIFETIME_MIN;
-use crate::model::task::Task;
-use crate::model::volume_move::Phase;
 
 /// Declares [`Request`] from rows of `Variant(fields) -> response;`. Each variant also gets the
 /// field `reply_tx`, which takes the response.
@@ -25,7 +26,7 @@ macro_rules! requests {
     ($($(#[$doc:meta])* $name:ident($($field:ident: $type:ty),*) -> $response:ty;)*) => {
         /// A request and its response channel. The method in `engine` that sends it documents it.
         #[derive(Debug)]
-        pub(crate) enum Request {
+        pub enum Request {
             $($(#[$doc])* $name { $($field: $type,)* reply_tx: Responder<$response> },)*
         }
 
@@ -94,7 +95,7 @@ pub struct InitRequest {
 
 /// Parameters of `restore`.
 #[derive(Debug)]
-pub(crate) struct RestoreRequest {
+pub struct RestoreRequest {
     /// The state in the backup.
     pub(crate) store: Store,
     /// As in [`InitRequest`].

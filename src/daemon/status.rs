@@ -5,14 +5,14 @@
 
 use std::net::SocketAddr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::host::gossip::Keys;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::View;
-use crate::logic::worker::Worker;
-use crate::model::node::NodeState;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_host::gossip::Keys;
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::View;
+use skep_logic::worker::Worker;
+use skep_model::node::NodeState;
 
 /// The state of a node that is in a swarm.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +38,7 @@ pub struct ManagerStatus {
 
 /// The state of the route table that the worker has sent to the proxy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ProxyStatus {
+pub struct ProxyStatus {
     /// The table has routes to other nodes, so a proxy should listen for tunnels.
     pub(crate) is_needed: bool,
     /// The ingress ports, such as `80/tcp`. Empty until the proxy has applied the newest table.
@@ -47,7 +47,7 @@ pub(crate) struct ProxyStatus {
 
 /// What this node needs in order to probe the others.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbeTargets {
+pub struct ProbeTargets {
     /// This node's own RPC port; 0 if it has no address.
     pub(crate) rpc_port: u16,
     /// The RPC address of each other node.

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, sethostname};
+use skep_base::io_error::ignore_not_found;
+use skep_host::install::start::{self, DaemonOptions};
+use skep_host::net::{enter_or_create, unpin};
+use skep_host::netlink::{NetlinkError, Route, RouteKind, Socket, VethPair};
 
 use super::{Result, context};
-use crate::base::io_error::ignore_not_found;
-use crate::host::install::start::{self, DaemonOptions};
-use crate::host::net::{enter_or_create, unpin};
-use crate::host::netlink::{NetlinkError, Route, RouteKind, Socket, VethPair};
 
 /// Where `ip netns` looks for namespaces too.
 const NETNS_DIR: &str = "/run/netns";

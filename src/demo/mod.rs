@@ -15,8 +15,8 @@ use std::error::Error;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use crate::base::error_chain;
 use hosts::DemoHosts;
+use skep_base::error_chain;
 
 /// Maximum name length; interface and socket names are derived from the name.
 const NAME_BYTES_MAX: usize = 20;
@@ -40,7 +40,7 @@ fn context<E: Into<Box<dyn Error + Send + Sync>>>(
 
 /// Runs the demo, or cleans up after one.
 #[must_use]
-pub fn run(name: &str, clean: bool) -> ExitCode {
+pub(crate) fn run(name: &str, clean: bool) -> ExitCode {
     match demo(name, clean) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

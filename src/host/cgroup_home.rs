@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
+use skep_base::io_error::ignore_not_found;
 
-use crate::base::io_error::ignore_not_found;
-use crate::host::net::Names;
+use crate::net::Names;
 
 /// Where the kernel's cgroups are by convention.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A step that failed, and on what.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} {path}", path = .path.display())]
-pub(crate) struct CgroupHomeError {
+pub struct CgroupHomeError {
     operation: &'static str,
     path: PathBuf,
     source: io::Error,
@@ -47,7 +47,7 @@ pub(crate) struct CgroupHomeError {
 
 /// The cgroups of the daemon and its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CgroupHome {
+pub struct CgroupHome {
     /// The tasks' parent: absolute below the root of each hierarchy.
     pub tasks: String,
     /// `cgroup.procs` files that a data plane process writes to join the daemon's cgroup.
@@ -55,7 +55,7 @@ pub(crate) struct CgroupHome {
 }
 
 /// Creates the cgroups and moves the daemon into its own. Idempotent.
-pub(crate) fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
+pub fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
     let root = Path::new(ROOT);
     let kind = statfs(root).map_err(|e| failed("inspect", root, e.into()))?.filesystem_type();
     let self_cgroup = fs::read_to_string("/proc/self/cgroup")
@@ -83,7 +83,7 @@ pub(crate) fn enter(data_root: &Path) -> Result<CgroupHome, CgroupHomeError> {
 
 /// Moves the shims, the proxy and an upgrade's helper to the unit of the tasks, before the daemon exits.
 /// systemd would otherwise report each as left over. At a shim's start, the move would delay its task.
-pub(crate) fn hand_over_children() {
+pub fn hand_over_children() {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let path = own.lines().find_map(|line| line.strip_prefix("0::"));
     // Another unit, such as cron's, may have processes that are not the daemon's.

@@ -12,15 +12,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
-use crate::model::protocol::control::parts::changes;
-use crate::model::protocol::control::{
+use skep_model::protocol::control::parts::changes;
+use skep_model::protocol::control::{
     Applied, DataplaneStats, Hello, Identity, Message, PortError, RefusalReason, Shutdown, Welcome,
 };
-use crate::model::protocol::route::RouteTable;
+use skep_model::protocol::route::RouteTable;
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
+use skep_os::seqpacket::{Channel, ControlError, Deadline};
 
 /// Name of the control socket in the exec root.
 pub const SOCKET_NAME: &str = "proxy.sock";
@@ -143,9 +142,7 @@ impl Dataplane {
 
     /// Reads the proxy's counters over a separate connection, without changing its routes. `None`
     /// if no proxy is running.
-    pub(crate) fn read_stats(
-        config: DataplaneConfig,
-    ) -> Result<Option<DataplaneStats>, DataplaneError> {
+    pub fn read_stats(config: DataplaneConfig) -> Result<Option<DataplaneStats>, DataplaneError> {
         let deadline = Deadline::after(config.timeout);
         let connection = Self::connect(config)?.and_then(|it| it.connection);
         connection.map(|connection| connection.stats(deadline)).transpose()
@@ -405,7 +402,7 @@ impl ProxyConnection {
         full: bool,
         base: u64,
         version: u64,
-        delta: crate::model::protocol::route::RouteDelta,
+        delta: skep_model::protocol::route::RouteDelta,
         deadline: Deadline,
     ) -> Result<Message, DataplaneError> {
         for change in changes(full, base, version, delta) {

@@ -6,7 +6,7 @@ use argh::{CommandInfoWithArgs, FlagInfoKind, Optionality};
 use argh_shared::{CommandInfo, write_description};
 
 /// Renders the help of a command that has only flags.
-pub(crate) fn render(command: &str, info: &CommandInfoWithArgs) -> String {
+pub fn render(command: &str, info: &CommandInfoWithArgs) -> String {
     let (mut usage, mut options) = (String::new(), String::new());
     let mut describe = |name: &str, description: &str| {
         write_description(&mut options, &CommandInfo { name, description, short: &'\0' });

@@ -16,12 +16,12 @@ use nix::sys::socket::{
     AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, SockaddrLike as _, SockaddrStorage,
     bind, recv, sendto, socket,
 };
+use skep_model::floating_ip::{Mac, ProbeReport, Usage};
+use skep_model::network::Subnet;
+use skep_model::protocol::arp::{self, Kind, Packet, Rank};
+use skep_os::poll;
 
-use crate::host::netlink::is_floating_label;
-use crate::host::os::poll;
-use crate::model::floating_ip::{Mac, ProbeReport, Usage};
-use crate::model::network::Subnet;
-use crate::model::protocol::arp::{self, Kind, Packet, Rank};
+use crate::netlink::is_floating_label;
 
 /// The file in the exec root that holds the proxy's current warning, if it has one.
 const WARNING_FILE: &str = "floating-ip.warning";
@@ -37,22 +37,22 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An interface with a link and an address on the subnet of the floating IP.
 #[derive(Clone, Debug)]
-pub(crate) struct Interface {
-    pub(crate) name: String,
-    pub(crate) index: u32,
+pub struct Interface {
+    pub name: String,
+    pub index: u32,
     mac: Mac,
     /// The node's own address on the subnet.
-    pub(crate) address: Ipv4Addr,
+    pub address: Ipv4Addr,
     subnet: Subnet,
     /// Whether this host has the floating IP, as its holder or as an ordinary address.
-    pub(crate) local_usage: Usage,
+    pub local_usage: Usage,
     /// A host with two interfaces on one LAN responds to its own probes.
     local_macs: Vec<Mac>,
 }
 
 impl Interface {
     /// Finds the interface for `floating_ip`. Prefers the one with the index `current`.
-    pub(crate) fn find(floating_ip: Ipv4Addr, current: Option<u32>) -> nix::Result<Option<Self>> {
+    pub fn find(floating_ip: Ipv4Addr, current: Option<u32>) -> nix::Result<Option<Self>> {
         let entries: Vec<InterfaceAddress> = getifaddrs()?.collect();
         let ipv4 =
             |address: &Option<SockaddrStorage>| Some(address.as_ref()?.as_sockaddr_in()?.ip());
@@ -86,7 +86,7 @@ impl Interface {
     }
 
     /// The gateway of this interface's default route.
-    pub(crate) fn gateway(&self) -> Option<Ipv4Addr> {
+    pub fn gateway(&self) -> Option<Ipv4Addr> {
         fs::read_to_string("/proc/net/route").ok()?.lines().find_map(|line| {
             let mut fields = line.split_whitespace();
             let is_default = fields.next()? == self.name && fields.next()? == "00000000";
@@ -98,27 +98,27 @@ impl Interface {
 
 /// A non-blocking packet socket for the ARP packets about one address on one interface.
 #[derive(Debug)]
-pub(crate) struct ArpSocket {
+pub struct ArpSocket {
     fd: OwnedFd,
     floating_ip: Ipv4Addr,
     /// The caller may replace this with a newer description of the same interface.
-    pub(crate) interface: Interface,
+    pub interface: Interface,
 }
 
 impl ArpSocket {
-    pub(crate) fn open(floating_ip: Ipv4Addr, interface: Interface) -> nix::Result<Self> {
+    pub fn open(floating_ip: Ipv4Addr, interface: Interface) -> nix::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let fd = socket(AddressFamily::Packet, SockType::Datagram, flags, None)?;
         bind(fd.as_raw_fd(), &link_address(interface.index, interface.mac)?)?;
         Ok(Self { fd, floating_ip, interface })
     }
 
-    pub(crate) fn send(&self, to: Mac, kind: Kind, rank: Rank) -> nix::Result<()> {
+    pub fn send(&self, to: Mac, kind: Kind, rank: Rank) -> nix::Result<()> {
         self.send_bytes(to, &arp::encode(self.floating_ip, self.interface.mac, kind, rank))
     }
 
     /// Asks who has another address.
-    pub(crate) fn request(&self, target: Ipv4Addr) -> nix::Result<()> {
+    pub fn request(&self, target: Ipv4Addr) -> nix::Result<()> {
         let Interface { mac, address, .. } = self.interface;
         self.send_bytes(arp::BROADCAST, &arp::encode_request(mac, address, target))
     }
@@ -130,7 +130,7 @@ impl ArpSocket {
 
     /// Reads up to [`PACKETS_MAX`] packets. Each is `None` unless it is from another host and
     /// about the address.
-    pub(crate) fn receive(&self) -> Vec<Option<Packet>> {
+    pub fn receive(&self) -> Vec<Option<Packet>> {
         let read = || {
             let mut buffer = [0; arp::PACKET_BYTES];
             let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()).ok()?;
@@ -163,7 +163,7 @@ fn link_address(index: u32, [a, b, c, d, e, f]: Mac) -> nix::Result<LinkAddr> {
 
 /// Finds out who uses `address`, with up to `requests` ARP probes. Blocks until a holder responds
 /// or the last request times out. Returns `None` if this host is not on the subnet.
-pub(crate) fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<ProbeReport>> {
+pub fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<ProbeReport>> {
     let Some(interface) = Interface::find(address, None)? else { return Ok(None) };
     let Interface { subnet, address: node_address, local_usage: mut usage, .. } = interface;
     let report = |usage| Ok(Some(ProbeReport { subnet, node_address, usage }));
@@ -191,7 +191,7 @@ pub(crate) fn probe(address: Ipv4Addr, requests: u8) -> nix::Result<Option<Probe
 }
 
 /// In the proxy: stores or removes the warning.
-pub(crate) fn write_warning(exec_root: &Path, warning: Option<&str>) -> io::Result<()> {
+pub fn write_warning(exec_root: &Path, warning: Option<&str>) -> io::Result<()> {
     let path = exec_root.join(WARNING_FILE);
     match warning {
         Some(text) => fs::write(path, text),
@@ -201,6 +201,6 @@ pub(crate) fn write_warning(exec_root: &Path, warning: Option<&str>) -> io::Resu
 }
 
 /// In the daemon: the proxy's current warning.
-pub(crate) fn read_warning(exec_root: &Path) -> Option<String> {
+pub fn read_warning(exec_root: &Path) -> Option<String> {
     fs::read_to_string(exec_root.join(WARNING_FILE)).ok().filter(|text| !text.is_empty())
 }

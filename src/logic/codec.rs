@@ -5,11 +5,10 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Frame, Kind, WireError};
-use crate::model::entry::{Change, Entry};
-use crate::model::object::Object;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{CodecError, Kind, parse_frame};
+use skep_model::entry::{Change, Entry};
+use skep_model::object::Object;
 
 /// An [`Entry`] of the store.
 pub(crate) const STORE_ENTRY: Kind = Kind(192);
@@ -23,37 +22,11 @@ const VERSION: u16 = 3;
 /// Largest entry: with its envelope it fits into one record of the log.
 pub(crate) const STORE_ENTRY_BYTES_MAX: usize = 3 << 19;
 
-/// Space reserved for the membership and frame headers around a store snapshot.
-pub(crate) const SNAPSHOT_HEADER_BYTES: usize = 8 << 10;
-
-/// Largest snapshot: with the members and both frames it fits on the disk.
-pub(crate) const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEADER_BYTES;
-
-/// Bytes that cannot be read, or a value that cannot be written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CodecError {
-    /// The envelope or its payload is invalid.
-    #[error(transparent)]
-    Wire(WireError),
-    /// Something follows the envelope.
-    #[error("{0} trailing bytes")]
-    TrailingBytes(usize),
-}
-
-/// Parses `bytes` as exactly one frame.
-///
-/// # Errors
-/// When it is longer than `limit`, damaged, or something follows it.
-pub(super) fn parse_frame(bytes: &[u8], limit: usize) -> Result<Frame<'_>, CodecError> {
-    let (frame, rest) = wire::split(bytes, limit).map_err(CodecError::Wire)?;
-    if rest.is_empty() { Ok(frame) } else { Err(CodecError::TrailingBytes(rest.len())) }
-}
-
 /// One frame for readers at feature level `level`.
 ///
 /// # Errors
 /// When the value cannot be written or is longer than `limit`.
-pub fn encode<T: Serialize>(
+pub(crate) fn encode<T: Serialize>(
     kind: Kind,
     value: &T,
     level: u32,
@@ -79,7 +52,7 @@ pub(super) fn frame<T: Serialize>(
 ///
 /// # Errors
 /// When kind, version, length or schema is invalid.
-pub fn decode<T: DeserializeOwned>(
+pub(crate) fn decode<T: DeserializeOwned>(
     kind: Kind,
     bytes: &[u8],
     limit: usize,

@@ -10,19 +10,19 @@
 //!
 //! Only the leader keeps this state, in memory. A new leader treats every failure as the first.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
 
 /// How long a missing node keeps its claim to its tasks. It covers the reboot of a router, and the
 /// difference between the boot times of boards.
-pub const RETURN_TIMEOUT: Span = Span::from_secs(120);
+pub(crate) const RETURN_TIMEOUT: Span = Span::from_secs(120);
 
 /// The backoff after a node's first short outage.
 pub(crate) const BACKOFF_MIN: Span = Span::from_secs(10);
 
 /// The longest backoff. A longer outage is a real failure and does not affect the backoff.
-pub const BACKOFF_MAX: Span = Span::from_secs(120);
+pub(crate) const BACKOFF_MAX: Span = Span::from_secs(120);
 
 /// A node loses its backoff after this long without a short outage.
 pub(crate) const BACKOFF_RESET: Span = Span::from_secs(3_600);

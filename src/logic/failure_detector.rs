@@ -10,13 +10,14 @@
 //! If all nodes go quiet at once, the leader suspects its own link, and they count as late
 //! ([`super::failover`]). While that link has no carrier, none of them is Down.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::failover::RETURN_TIMEOUT;
-use crate::model::dispatcher::HEARTBEAT_MIN;
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::CloseReason;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::dispatcher::HEARTBEAT_MIN;
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::CloseReason;
+
+use crate::failover::RETURN_TIMEOUT;
 
 /// Interval between session pings.
 pub const PING_INTERVAL: Span = HEARTBEAT_MIN;
@@ -140,7 +141,7 @@ impl Liveness {
 
 /// The leader's liveness data for all nodes.
 #[derive(Debug, Default)]
-pub struct FailureDetector {
+pub(crate) struct FailureDetector {
     nodes: BTreeMap<NodeId, TrackedNode>,
     /// Time of the last evaluation.
     last_evaluated: Option<Time>,
@@ -162,7 +163,7 @@ struct TrackedNode {
 
 impl FailureDetector {
     /// Starts tracking a node, unless it is tracked already. For `gossip`, see [`Liveness::new`].
-    pub fn track(&mut self, now: Time, node: NodeId, gossip: Time) {
+    pub(crate) fn track(&mut self, now: Time, node: NodeId, gossip: Time) {
         let new = || TrackedNode {
             liveness: Liveness::new(now, gossip),
             has_session: false,
@@ -174,14 +175,14 @@ impl FailureDetector {
     }
 
     /// Records whether a node accepts no inbound connections.
-    pub fn set_outbound_only(&mut self, node: NodeId, is_outbound_only: bool) {
+    pub(crate) fn set_outbound_only(&mut self, node: NodeId, is_outbound_only: bool) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.is_outbound_only = is_outbound_only;
         }
     }
 
     /// Treats a tracked node as late until its next session message.
-    pub fn set_late(&mut self, node: NodeId, until: Time) {
+    pub(crate) fn set_late(&mut self, node: NodeId, until: Time) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.awaited_until = Some(until);
         }
@@ -189,22 +190,22 @@ impl FailureDetector {
 
     /// Until when a late node is awaited.
     #[must_use]
-    pub fn awaited_until(&self, node: NodeId) -> Option<Time> {
+    pub(crate) fn awaited_until(&self, node: NodeId) -> Option<Time> {
         self.nodes.get(&node)?.awaited_until
     }
 
     /// Records the state of the leader's link. It is read only while all nodes are quiet.
-    pub fn check_link(&mut self, now: Time, has_link: impl FnOnce() -> bool) {
+    pub(crate) fn check_link(&mut self, now: Time, has_link: impl FnOnce() -> bool) {
         self.is_link_down = self.quiet_since(now).is_some() && !has_link();
     }
 
     /// Stops tracking a removed node.
-    pub fn untrack(&mut self, node: NodeId) {
+    pub(crate) fn untrack(&mut self, node: NodeId) {
         self.nodes.remove(&node);
     }
 
     /// Records a new session, from which the manager already infers Ready.
-    pub fn session_opened(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn session_opened(&mut self, now: Time, node: NodeId) {
         self.track(now, node, now);
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.record_message(now);
@@ -214,7 +215,7 @@ impl FailureDetector {
     }
 
     /// Records a session message received at `at`.
-    pub fn record_message(&mut self, at: Time, node: NodeId) {
+    pub(crate) fn record_message(&mut self, at: Time, node: NodeId) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.record_message(at);
             tracked.awaited_until = None;
@@ -222,21 +223,21 @@ impl FailureDetector {
     }
 
     /// Records the end of a session.
-    pub fn session_closed(&mut self, node: NodeId, close_reason: CloseReason) {
+    pub(crate) fn session_closed(&mut self, node: NodeId, close_reason: CloseReason) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             (tracked.has_session, tracked.liveness.close_reason) = (false, close_reason);
         }
     }
 
     /// Records a response from the node's kernel.
-    pub fn record_probe_response(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn record_probe_response(&mut self, now: Time, node: NodeId) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.last_probe_response = tracked.liveness.last_probe_response.max(now);
         }
     }
 
     /// Records a gossip heartbeat received at `at`.
-    pub fn record_gossip(&mut self, at: Time, node: NodeId) {
+    pub(crate) fn record_gossip(&mut self, at: Time, node: NodeId) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.last_gossip = tracked.liveness.last_gossip.max(at);
         }
@@ -283,7 +284,7 @@ impl FailureDetector {
     }
 
     /// Returns the nodes whose state changed since the last report.
-    pub fn evaluate(&mut self, now: Time) -> Vec<(NodeId, NodeState)> {
+    pub(crate) fn evaluate(&mut self, now: Time) -> Vec<(NodeId, NodeState)> {
         let gap = self
             .last_evaluated
             .replace(now)
@@ -316,21 +317,15 @@ impl FailureDetector {
         changed
     }
 
-    /// Whether the node's last reported state is Ready.
-    #[must_use]
-    pub fn is_ready(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|tracked| tracked.reported == Some(NodeState::Ready))
-    }
-
     /// What a node announced when its session ended.
     #[must_use]
-    pub fn close_reason(&self, node: NodeId) -> CloseReason {
+    pub(crate) fn close_reason(&self, node: NodeId) -> CloseReason {
         self.nodes.get(&node).map_or(CloseReason::Silent, |tracked| tracked.liveness.close_reason)
     }
 
     /// When to call `evaluate` next, absent other input.
     #[must_use]
-    pub fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let isolated = self.detect_isolation(now).is_some();
         let due = |tracked: &TrackedNode| {
             let reported = tracked.reported == Some(Self::node_state(tracked, now, isolated));

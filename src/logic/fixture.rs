@@ -1,31 +1,32 @@
 //! Test fixtures for the `logic` modules.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::base::time::Wall;
-use crate::logic::manager::io::Command;
-use crate::logic::orchestrator::status;
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::cluster::Cluster;
-use crate::model::entry::{Change, Entry};
-use crate::model::name::Name;
-use crate::model::network::{Network, Subnet};
-use crate::model::node::{Node, NodeDescription, NodeSpec};
-use crate::model::object::{Meta, Object};
-use crate::model::payload::FileRef;
-use crate::model::protocol::route::Source;
-use crate::model::resource::Resource;
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::join_token::RootDigest;
-use crate::model::security::validity::CERTIFICATE_LIFETIME;
-use crate::model::service::{
+use skep_base::time::Wall;
+use skep_model::cluster::Cluster;
+use skep_model::entry::{Change, Entry};
+use skep_model::name::Name;
+use skep_model::network::{Network, Subnet};
+use skep_model::node::{Node, NodeDescription, NodeSpec};
+use skep_model::object::{Meta, Object};
+use skep_model::payload::FileRef;
+use skep_model::protocol::route::Source;
+use skep_model::resource::Resource;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::join_token::RootDigest;
+use skep_model::security::validity::CERTIFICATE_LIFETIME;
+use skep_model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Mount, MountKind, OnDisconnect, Placement, Port,
     Protocol, PublishMode, Resources, RestartPolicy, Schedule, Service, ServiceSpec, TaskSpec,
 };
-use crate::model::task::{Task, TaskState};
+use skep_model::task::{Task, TaskState};
+
+use crate::manager::io::Command;
+use crate::orchestrator::status;
+use crate::security::trust::{StoredTrust, TrustRecord};
+use crate::store::{INTERNAL_REQUEST, Store};
 
 pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
     ServiceSpec {

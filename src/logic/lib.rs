@@ -11,25 +11,26 @@
 //! * [`images`]: which node fetches an image, when and from where.
 //! * [`security`]: join admission, key and certificate rotation, and autolock.
 
+#[macro_use]
+extern crate skep_base;
+
 pub mod allocator;
-pub mod cluster_events;
+mod cluster_events;
 pub mod codec;
 pub mod data;
 pub mod dispatcher;
-pub mod failover;
+mod failover;
 pub mod failure_detector;
 #[cfg(test)]
 mod fixture;
 pub mod floating_ip;
 pub mod image_gc;
 pub mod images;
-pub mod jitter;
 pub mod manager;
 pub mod mesh;
 pub mod node;
 pub mod orchestrator;
 pub mod project;
-pub mod raft;
 pub mod restore;
 pub mod scheduler;
 pub mod security;

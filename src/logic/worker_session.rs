@@ -4,15 +4,16 @@
 //! node states, and notifies the leader before the daemon stops. While this node's manager is the
 //! leader there is no session, and the worker receives its inputs directly.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::Assignments;
-use crate::logic::mesh::{self, RecordKey};
-use crate::logic::worker::{self, Worker};
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
+
+use crate::manager::Manager;
+use crate::manager::io::Assignments;
+use crate::mesh::{self, RecordKey};
+use crate::worker::{self, Worker};
 
 /// Maximum number of buffered messages. A real leader sends fewer before its assignments.
 const BUFFERED_MAX: usize = 64;
@@ -62,7 +63,7 @@ pub enum LeaderMessage {
 /// An effect for the caller to perform, in order.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "the large variant is the common one")]
-pub enum Output {
+pub(crate) enum Output {
     /// Keep the connection that was just opened, and close the previous one.
     Accept,
     Close,
@@ -136,13 +137,13 @@ enum Notification {
 impl WorkerSession {
     /// `managers` are the last known addresses. There are none if this node created the cluster.
     #[must_use]
-    pub const fn new(node: NodeId, managers: Vec<ManagerAddress>) -> Self {
+    pub(crate) const fn new(node: NodeId, managers: Vec<ManagerAddress>) -> Self {
         let node_states = BTreeMap::new();
         Self { node, current: None, lost_at: None, shutdown: None, managers, node_states }
     }
 
     /// Handles one input. `worker` decides whether a leader's epoch and term are current.
-    pub fn step(&mut self, now: Time, input: Input, worker: &Worker, out: &mut Vec<Output>) {
+    pub(crate) fn step(&mut self, now: Time, input: Input, worker: &Worker, out: &mut Vec<Output>) {
         match input {
             Input::Opened { number, leader } => {
                 if self.shutdown.is_none_or(|it| it.notification == Notification::NotSent) {
@@ -191,7 +192,7 @@ impl WorkerSession {
 
     /// When [`Self::poll_shutdown`] is next due.
     #[must_use]
-    pub fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let deadline = self.shutdown?.deadline;
         Some(self.reconnect_deadline(now).map_or(deadline, |at| at.min(deadline)))
     }
@@ -223,7 +224,7 @@ impl WorkerSession {
     /// Whether this manager must discard its Raft log and rejoin with an empty one: its epoch was
     /// ended by `--force-new-cluster`, and a leader of the new epoch lists it as a manager.
     #[must_use]
-    pub fn must_discard_log(&self, manager: &Manager, worker: &Worker) -> bool {
+    pub(crate) fn must_discard_log(&self, manager: &Manager, worker: &Worker) -> bool {
         let raft = manager.raft();
         raft.is_retired()
             && worker.fence().epoch > raft.epoch()
@@ -231,7 +232,7 @@ impl WorkerSession {
     }
 
     /// Starts a graceful shutdown, which [`Self::poll_shutdown`] completes.
-    pub fn start_shutdown(&mut self, now: Time, reason: ShutdownReason, was_leader: bool) {
+    pub(crate) fn start_shutdown(&mut self, now: Time, reason: ShutdownReason, was_leader: bool) {
         let timeout = match reason {
             ShutdownReason::HostShutdown => HOST_SHUTDOWN_TIMEOUT,
             ShutdownReason::DaemonStop | ShutdownReason::Leave => SHUTDOWN_TIMEOUT,
@@ -242,7 +243,7 @@ impl WorkerSession {
 
     /// Advances the shutdown. Returns true once leadership is transferred and the leader is
     /// notified, or at the timeout. `leading` is this node's manager while it is the leader.
-    pub fn poll_shutdown(
+    pub(crate) fn poll_shutdown(
         &mut self,
         now: Time,
         leading: Option<&Manager>,
@@ -344,7 +345,7 @@ impl WorkerSession {
 impl Input {
     /// The manager addresses in the local store. `None` until the store has a cluster.
     #[must_use]
-    pub fn stored_managers(manager: &Manager) -> Option<Self> {
+    pub(crate) fn stored_managers(manager: &Manager) -> Option<Self> {
         manager.store().cluster()?;
         let managers = manager.store().nodes().filter_map(|node| {
             Some(ManagerAddress { node: node.id, address: node.manager.clone()? })
@@ -356,9 +357,10 @@ impl Input {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::time::{Now, Wall};
+    use skep_model::cluster::Fence;
+
     use super::*;
-    use crate::base::time::{Now, Wall};
-    use crate::logic::manager::io::Fence;
 
     const KNOWN_LEADER: u128 = 2;
     const UNKNOWN_LEADER: u128 = 9;

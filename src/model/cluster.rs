@@ -1,19 +1,15 @@
 //! The cluster object, which holds the cluster-wide settings.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::id::ClusterId;
 
 use super::as_written::AsWritten;
-use super::encoding::schema::{Advisory, Since};
 use super::floating_ip::FloatingIp;
 use super::network::Subnet;
 use super::node::Availability;
 use super::object::Meta;
 use super::service::Labels;
-use crate::base::id::ClusterId;
-
-/// The highest feature level that this release supports ([`super::encoding::schema`]).
-/// Levels up to 12 are released and frozen: an addition needs a higher one.
-pub const FEATURE_LEVEL: u32 = 13;
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

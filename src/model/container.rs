@@ -5,6 +5,7 @@
 //! definition or node changes. The ID is usually that of the first task.
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::TaskId;
 
 use super::compose_labels::{
     COMPOSE_VERSION, CONFIG_FILES, CONFIG_HASH, CONTAINER_NUMBER, DEPENDS_ON, VERSION, WORKING_DIR,
@@ -12,7 +13,6 @@ use super::compose_labels::{
 use super::kind::{ServiceKind, StartMode};
 use super::service::{Labels, Mode, Service, ServiceSpec};
 use super::task::{Task, TaskState};
-use crate::base::id::TaskId;
 
 /// The feature level that the cluster and the container's node need.
 pub const LEVEL: u32 = 11;

@@ -3,10 +3,9 @@
 //! to a node stops.
 
 use serde::{Deserialize, Serialize};
-
-use super::encoding::wire;
-use super::encoding::wire::{Kind, WireError};
-use crate::base::time::Span;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
+use skep_base::time::Span;
 
 /// The resource's kind in the store.
 pub const RESOURCE_KIND: &str = "dispatcher";
@@ -74,7 +73,7 @@ mod tests {
         let record = Dispatcher { heartbeat: Span::from_secs(30) };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/dispatcher-1.hex"]
+        expect_test::expect_file!["../../tests/data/wire/dispatcher-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(Dispatcher::decode(&bytes), Ok(record));
     }

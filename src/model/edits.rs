@@ -3,8 +3,9 @@
 //! The *baseline* is the content that both copies last had in common. A side has changed a file if
 //! the file differs from the baseline. Times, owners and modes take no part.
 
+use skep_base::collections::BTreeSet;
+
 use super::engine::volume::Fingerprint;
-use crate::base::collections::BTreeSet;
 
 /// The value of a directory in [`Fingerprint::entries`].
 pub const DIRECTORY: &str = "directory";

@@ -1,13 +1,13 @@
 //! Raft log entries: a request's preconditions and the objects it writes.
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::RequestId;
+use skep_base::time::Wall;
 
 use super::object::{Object, ObjectId};
-use crate::base::id::RequestId;
-use crate::base::time::Wall;
 
 /// Maximum number of changes per entry; a larger batch is split into several entries.
-pub(crate) const ENTRY_CHANGES_MAX: usize = 1_000;
+pub const ENTRY_CHANGES_MAX: usize = 1_000;
 
 /// One log entry, applied atomically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +26,7 @@ impl Entry {
     /// Whether the entry only removes objects or stops tasks, which frees space on a full disk. A
     /// node removal may also include the write that revokes its certificate.
     #[must_use]
-    pub(crate) fn frees_space(&self) -> bool {
+    pub fn frees_space(&self) -> bool {
         let is_recorded_removal = |change: &Change| {
             matches!(change, Change::Remove(ObjectId::Node(_) | ObjectId::Service(_)))
         };
@@ -61,7 +61,7 @@ impl Change {
     /// Whether the change removes an object or stops a task. The record of fences counts too,
     /// because a node that returns must leave it before it is told which tasks to stop.
     #[must_use]
-    pub(crate) fn frees_space(&self) -> bool {
+    pub fn frees_space(&self) -> bool {
         match self {
             Self::Remove(_) => true,
             Self::Put(Object::Task(task)) => !task.should_run(),

@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn a_message_decides_only_if_the_daemon_sends_no_code() {
-        let table = include_str!("../../../tests/data/released-errors.tsv");
+        let table = include_str!("../../tests/data/released-errors.tsv");
         let rows: Vec<_> = table.lines().map(|line| line.split_once('\t').unwrap()).collect();
         for (name, message) in &rows {
             assert_eq!(ErrorCode::decode("", message).as_str(), *name, "{message}");

@@ -70,7 +70,7 @@ impl Event {
 
     /// Adds `KEY.old` and `KEY.new` if the values differ.
     #[must_use]
-    pub(crate) fn with_change<T: PartialEq + ToString>(self, key: &str, old: T, new: T) -> Self {
+    pub fn with_change<T: PartialEq + ToString>(self, key: &str, old: T, new: T) -> Self {
         if old == new {
             return self;
         }

@@ -3,6 +3,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_base::id::{
+    ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
+};
+use skep_base::time::{Span, Wall};
+
 use super::cluster::Cluster;
 use super::entry::{Change, Entry, Precondition};
 use super::name::Name;
@@ -19,10 +24,6 @@ use super::service::{
     ServiceSpec, TaskSpec, Ulimit, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
 };
 use super::task::{Address, Task, TaskState, TaskStatus};
-use crate::base::id::{
-    ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
-};
-use crate::base::time::{Span, Wall};
 
 const META: Meta = Meta { version: 300, created: Wall(1), updated: Wall(70_000) };
 

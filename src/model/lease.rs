@@ -19,10 +19,11 @@
 //! the leader waits for     7 s                      1.02 × (stop_after + grace) + 2 s
 //! ```
 
+use skep_base::duration::{format_duration, parse_duration};
+use skep_base::time::Span;
+
 use super::service::{OnDisconnect, TaskSpec};
 use super::task::{LEASE, LEASE_GRACE_MAX, LEASE_GRACE_SHIM, LEASE_MARGIN, Task};
-use crate::base::duration::{format_duration, parse_duration};
-use crate::base::time::Span;
 
 /// The feature level that an extended lease needs.
 pub const EXTENDED_LEVEL: u32 = 11;
@@ -60,14 +61,14 @@ pub struct ShimLease {
 
 impl Lease {
     #[must_use]
-    pub(crate) fn short(spec: &TaskSpec) -> Self {
+    pub fn short(spec: &TaskSpec) -> Self {
         Self::Short { grace: spec.stop_grace() }
     }
 
     /// The lease that ends with the failover delay. The task runs for at least half of the delay, so
     /// a grace period that is longer than the other half postpones the failover.
     #[must_use]
-    pub(crate) fn for_failover(spec: &TaskSpec, delay: Span) -> Self {
+    pub fn for_failover(spec: &TaskSpec, delay: Span) -> Self {
         let grace = spec.stop_grace().min(EXTENSION_MAX);
         Self::extended(spec, Span(delay.0.saturating_sub(grace.0).max(delay.0 / 2)))
     }
@@ -78,7 +79,7 @@ impl Lease {
     }
 
     #[must_use]
-    pub const fn is_extended(self) -> bool {
+    pub(crate) const fn is_extended(self) -> bool {
         matches!(self, Self::Extended { .. })
     }
 
@@ -143,12 +144,12 @@ impl Task {
     }
 
     /// The lease that the task has because of a standby.
-    pub(crate) fn standby_lease(&self) -> Option<Lease> {
+    pub fn standby_lease(&self) -> Option<Lease> {
         let stop_after = parse_span(self.service_labels.get(LABEL_FENCED)?);
         Some(stop_after.map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)))
     }
 
-    pub(crate) fn set_standby_lease(&mut self, lease: Option<Lease>) {
+    pub fn set_standby_lease(&mut self, lease: Option<Lease>) {
         let value = lease.map(|lease| match lease {
             Lease::Short { .. } => "true".to_owned(),
             Lease::Extended { stop_after, .. } => format_span(stop_after),
@@ -164,14 +165,14 @@ pub fn format_span(span: Span) -> String {
     format_duration(i64::try_from(span.as_nanos()).unwrap_or(i64::MAX))
 }
 
-pub(crate) fn parse_span(text: &str) -> Option<Span> {
+pub fn parse_span(text: &str) -> Option<Span> {
     u64::try_from(parse_duration(text).ok()?).ok().map(Span::from_nanos)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::fixture;
+    use crate::fixture;
 
     fn task(on_disconnect: OnDisconnect, grace: &str) -> Task {
         let mut task = fixture::task();

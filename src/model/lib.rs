@@ -1,7 +1,10 @@
 //! The domain model: data types whose constructors reject invalid values. No I/O.
 //!
 //! Everything written to the log or the wire is defined here and encoded with postcard in a (kind,
-//! version, length) record. Released formats are frozen, and [`encoding::schema`] extends them.
+//! version, length) record. Released formats are frozen, and `skep_base::encoding` extends them.
+
+#[macro_use]
+extern crate skep_base;
 
 pub mod address;
 pub mod as_written;
@@ -10,7 +13,6 @@ pub mod compose_labels;
 pub mod container;
 pub mod dispatcher;
 pub mod edits;
-pub mod encoding;
 pub mod engine;
 pub mod entry;
 pub mod error_code;

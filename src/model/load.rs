@@ -7,8 +7,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::ServiceId;
+use skep_base::collections::BTreeMap;
+use skep_base::id::ServiceId;
 
 /// Maximum number of services in a load. A node leaves out those with the smallest tasks.
 pub const SERVICES_MAX: usize = 200;

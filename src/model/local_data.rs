@@ -30,7 +30,7 @@ pub const LABEL_MOVES: &str = "skep.data.moves";
 pub const LABEL_IMAGE_PATH: &str = "skep.image-volume";
 
 /// The label in [`Task::service_labels`] that says whether the node keeps the image's volumes.
-pub(crate) const LABEL_KEEPS_IMAGE_VOLUMES: &str = "skep.keep-image-volumes";
+pub const LABEL_KEEPS_IMAGE_VOLUMES: &str = "skep.keep-image-volumes";
 
 const PREFIX_BIND: &str = "skep.data.bind.";
 const PREFIX_GROUP: &str = "skep.data.group.";

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use skep_base::time::Wall;
+
 use super::service::Labels;
-use crate::base::time::Wall;
 
 /// One volume.
 #[derive(Clone, Debug, PartialEq, Eq)]

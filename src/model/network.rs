@@ -5,12 +5,12 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Advisory;
+use skep_base::id::NetworkId;
 
 use super::as_written::AsWritten;
-use super::encoding::schema::Advisory;
 use super::object::Meta;
 use super::service::Labels;
-use crate::base::id::NetworkId;
 
 /// The network of tasks without published ports, named after Docker's gateway bridge.
 pub const GWBRIDGE: &str = "docker_gwbridge";
@@ -135,12 +135,6 @@ impl Subnet {
     #[must_use]
     pub const fn len(self) -> u32 {
         1u32 << (32 - self.prefix as u32)
-    }
-
-    /// A block is never empty.
-    #[must_use]
-    pub const fn is_empty(self) -> bool {
-        false
     }
 
     /// The `n`th address of the block, if it is in it.

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::{Advisory, BASE_LEVEL};
+use skep_base::id::NodeId;
 
-use super::encoding::schema::{Advisory, BASE_LEVEL};
 use super::engine::state::Reachability;
 use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
 use super::service::Labels;
 use super::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
-use crate::base::id::NodeId;
 
 /// Maximum number of device paths that a node reports; the last in sort order are omitted.
 pub const DEVICES_MAX: usize = 512;
@@ -56,7 +56,7 @@ impl Node {
     }
 
     #[must_use]
-    pub(crate) fn reports_all_volumes(&self) -> bool {
+    pub fn reports_all_volumes(&self) -> bool {
         self.description.volumes.as_ref().is_some_and(|all| all.len() < NODE_VOLUMES_MAX)
     }
 

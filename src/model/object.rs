@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::{
+    ClusterId, ConfigId, Id, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
+};
+use skep_base::time::Wall;
 
 use super::cluster::Cluster;
 use super::network::Network;
@@ -11,10 +15,6 @@ use super::payload::{Config, Secret};
 use super::resource::Resource;
 use super::service::Service;
 use super::task::Task;
-use crate::base::id::{
-    ClusterId, ConfigId, Id, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
-};
-use crate::base::time::Wall;
 
 /// An object's version and timestamps, all set by `apply`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,11 +58,11 @@ macro_rules! objects {
             }
 
             /// The version and timestamps, for `apply` to set.
-            pub(crate) const fn meta_mut(&mut self) -> &mut Meta {
+            pub const fn meta_mut(&mut self) -> &mut Meta {
                 match self { $(Self::$kind(object) => &mut object.meta,)* }
             }
 
-            pub(crate) fn into_stored(self) -> Stored {
+            pub fn into_stored(self) -> Stored {
                 match self { $(Self::$kind(object) => Stored::$kind(Arc::from(object)),)* }
             }
         }

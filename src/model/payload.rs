@@ -1,18 +1,18 @@
 //! Secrets and configs, and the references through which containers mount them as files.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Advisory;
+use skep_base::id::{ConfigId, SecretId};
 
 use super::as_written::AsWritten;
-use super::encoding::schema::Advisory;
 use super::object::Meta;
 use super::service::Labels;
-use crate::base::id::{ConfigId, SecretId};
 
 /// Size limit of a secret (swarmkit `api/validation/secrets.go`).
-pub(crate) const SECRET_BYTES_MAX: usize = 500 << 10;
+pub const SECRET_BYTES_MAX: usize = 500 << 10;
 
 /// Size limit of a config (swarmkit `manager/controlapi/config.go`).
-pub(crate) const CONFIG_BYTES_MAX: usize = 1_000 << 10;
+pub const CONFIG_BYTES_MAX: usize = 1_000 << 10;
 
 /// The longest name of a secret or config (swarmkit `manager/controlapi/common.go`).
 pub const NAME_CHARS_MAX: usize = 64;
@@ -136,8 +136,8 @@ pub struct FileRef<Id> {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::fixture as sample;
-    use crate::model::object::Object;
+    use crate::fixture as sample;
+    use crate::object::Object;
 
     #[test]
     fn debug_output_omits_secret_data() {

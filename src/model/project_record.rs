@@ -4,17 +4,17 @@
 //! removed services, and the API writes the rest.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::Since;
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::{NodeId, ResourceId, ServiceId};
 
 use super::compose_labels::{CONFIG_FILES, ONE_OFF, PROJECT, SERVICE};
-use super::encoding::schema::Since;
-use super::encoding::wire::{self, Kind, WireError};
 use super::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
 use super::resource::{PAYLOAD_BYTES_MAX, Resource};
 use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
 use super::update_labels;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ResourceId, ServiceId};
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
@@ -193,7 +193,7 @@ mod tests {
         };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/project-record-1.hex"]
+        expect_test::expect_file!["../../tests/data/wire/project-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(ProjectRecord::decode(&bytes), Ok(record));
     }
@@ -208,7 +208,7 @@ mod tests {
         let record = ProjectRecord { history, ..ProjectRecord::default() };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/project-record-level-13.hex"]
+        expect_test::expect_file!["../../tests/data/wire/project-record-level-13.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(ProjectRecord::decode(&bytes), Ok(record));
     }

@@ -1,14 +1,14 @@
 //! Opaque resources that the store holds, and generic resources that the scheduler counts.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::id::ResourceId;
 
 use super::object::Meta;
 use super::service::Labels;
-use crate::base::collections::BTreeMap;
-use crate::base::id::ResourceId;
 
 /// Maximum size of a resource's payload.
-pub(crate) const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
+pub const PAYLOAD_BYTES_MAX: usize = 1_000 << 10;
 
 /// A stored object with an opaque payload (swarmkit `api/objects.proto` Resource).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,18 +49,9 @@ pub enum Generic {
 
 impl Generic {
     #[must_use]
-    pub fn kind(&self) -> &str {
+    pub(crate) fn kind(&self) -> &str {
         match self {
             Self::Count { kind, .. } | Self::Named { kind, .. } => kind,
-        }
-    }
-
-    /// The number of units; a named resource counts as one.
-    #[must_use]
-    pub const fn count(&self) -> u64 {
-        match self {
-            Self::Count { count, .. } => *count,
-            Self::Named { .. } => 1,
         }
     }
 
@@ -110,7 +101,7 @@ impl Generic {
     /// The environment variables that list a container's assigned resources:
     /// `DOCKER_RESOURCE_GPU=u1,u2` (swarmkit `genericresource.EnvFormat`).
     #[must_use]
-    pub(crate) fn env_vars(all: &[Self]) -> Vec<String> {
+    pub fn env_vars(all: &[Self]) -> Vec<String> {
         let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for resource in all {
             let value = match resource {

@@ -1,13 +1,12 @@
 //! The record of a restore from a backup, which tracks the nodes that have yet to reconnect.
 
 use serde::{Deserialize, Serialize};
-
-use super::encoding::wire::{self, Kind, WireError};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::NodeId;
 
 /// The kind of the resource that records the fences of absent nodes.
-pub(crate) const FENCES_KIND: &str = "fences";
+pub const FENCES_KIND: &str = "fences";
 
 /// The resource's kind in the store.
 pub const RESOURCE_KIND: &str = "restore";
@@ -63,7 +62,7 @@ mod tests {
         };
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/restore-record-1.hex"]
+        expect_test::expect_file!["../../tests/data/wire/restore-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(RestoreRecord::decode(&bytes), Ok(record));
     }

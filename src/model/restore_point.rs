@@ -8,8 +8,7 @@
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::time::{Span, Wall};
+use skep_base::time::{Span, Wall};
 
 /// The most points. Beyond that, the oldest is removed.
 pub const POINTS_MAX: usize = 400;

@@ -4,6 +4,7 @@
 //! them.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::image::reference::Reference;
 use super::protocol::delivery::{FileUse, clean_path};
@@ -16,7 +17,6 @@ use super::service::{
 };
 use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
-use crate::base::collections::{BTreeMap, BTreeSet};
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
 pub(crate) const NANO_CPUS_MIN: u64 = 1_000_000;
@@ -463,7 +463,7 @@ mod tests {
     use super::*;
 
     fn spec_with_label(label: &str, value: &str) -> ServiceSpec {
-        let mut spec = crate::model::fixture::service().spec;
+        let mut spec = crate::fixture::service().spec;
         spec.endpoint.ports.clear();
         spec.task.resources = Default::default();
         spec.mode = Mode::Replicated { replicas: 1 };

@@ -2,17 +2,17 @@
 //! protocol.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Wall};
 
-use super::encoding::schema::{Advisory, Since};
-use super::encoding::wire::{self, Kind, WireError};
 use super::engine::state::StandbyState;
 use super::local_data::overlaps;
 use super::restore_point::Reason;
 use super::service::Labels;
 use super::volume_copy::Stamp;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Wall};
 
 /// The kind of the store resources that hold a [`Standby`]. Their name is the standby's id.
 pub const RESOURCE_KIND: &str = "volume-standby";
@@ -27,26 +27,26 @@ pub const EXCLUSION_LEVEL: u32 = 11;
 pub const PROMOTION_KIND_LEVEL: u32 = 11;
 
 /// The feature level from which a standby writes compact undo logs.
-pub(crate) const COMPACT_LOG_LEVEL: u32 = 11;
+pub const COMPACT_LOG_LEVEL: u32 = 11;
 
 /// The feature level from which the nodes compare their files in slices between the rounds.
-pub(crate) const SLICE_LEVEL: u32 = 13;
+pub const SLICE_LEVEL: u32 = 13;
 
 /// The feature level from which the store keeps [`Standby::error_kind`].
-pub(crate) const ERROR_KIND_LEVEL: u32 = 12;
+pub const ERROR_KIND_LEVEL: u32 = 12;
 
 /// The feature level that [`Settings::start_alone_after`] needs.
-pub(crate) const START_ALONE_LEVEL: u32 = 12;
+pub const START_ALONE_LEVEL: u32 = 12;
 
 /// The feature level that a node needs for [`NodeAction::CheckDestination`], and the cluster for
 /// [`FailureKind::Destination`].
-pub(crate) const DESTINATION_LEVEL: u32 = 13;
+pub const DESTINATION_LEVEL: u32 = 13;
 
 /// The feature level from which a removal carries what the user has [`Observed`].
 pub const OBSERVED_LEVEL: u32 = 13;
 
 /// [`Settings::start_alone_after`] of a project's new standbys. It outlasts the boot of a router.
-pub(crate) const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
+pub const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
 
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
@@ -65,7 +65,7 @@ pub const LABEL_EXCLUDE: &str = "skep.standby.exclude.";
 pub const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
 
 /// The most standbys in a cluster. A further one is refused.
-pub(crate) const STANDBYS_MAX: usize = 128;
+pub const STANDBYS_MAX: usize = 128;
 
 const RECORD_BYTES_MAX: usize = 64 << 10;
 const VERSION: u16 = 1;
@@ -124,7 +124,7 @@ crate::named_enum! {
 
 impl FailureKind {
     /// The feature level from which the store keeps this kind.
-    pub(crate) const fn level(self) -> u32 {
+    pub const fn level(self) -> u32 {
         if matches!(self, Self::Destination) { DESTINATION_LEVEL } else { ERROR_KIND_LEVEL }
     }
 

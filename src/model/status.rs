@@ -7,12 +7,13 @@
 
 use std::fmt;
 
+use skep_base::time::Wall;
+
 use super::engine;
 use super::service::{UpdateState, UpdateStatus};
 use super::standby::FailureKind;
 use super::task::{TaskState, TaskStatus};
 use super::volume_copy::Mismatch;
-use crate::base::time::Wall;
 
 /// How the status message of a node behind NAT begins.
 pub const OUTBOUND_ONLY: &str = "outbound-only";
@@ -76,7 +77,7 @@ impl Hold {
         UpdateStatus { state: UpdateState::Paused, started: Some(now), completed: None, message }
     }
 
-    pub(crate) fn decode(message: &str) -> Option<Self> {
+    pub fn decode(message: &str) -> Option<Self> {
         let text = message.strip_prefix(HELD)?;
         if text == "its task with a volume was stopped after the backup" {
             return Some(Self::TaskEnded);
@@ -183,16 +184,16 @@ impl TaskStatus {
         self.state == TaskState::Running && self.message == UNHEALTHY
     }
 
-    pub(crate) fn mark_unhealthy(&mut self) {
+    pub fn mark_unhealthy(&mut self) {
         UNHEALTHY.clone_into(&mut self.message);
     }
 
     /// Whether the task was evicted because its node no longer meets its requirements.
-    pub(crate) fn is_unfit(&self) -> bool {
+    pub fn is_unfit(&self) -> bool {
         self.err == UNFIT
     }
 
-    pub(crate) fn mark_unfit(&mut self) {
+    pub fn mark_unfit(&mut self) {
         (self.message, self.err) = ("task rejected by constraint enforcer".into(), UNFIT.into());
     }
 }
@@ -258,7 +259,7 @@ mod tests {
             state: TaskState::Running,
             message: message.to_owned(),
             err: err.to_owned(),
-            ..crate::model::fixture::task().status
+            ..crate::fixture::task().status
         };
         for (err, name, mismatch) in [
             ("bind source \"/a\" is no longer on pi2: bring it back", "/a", Mismatch::Missing),

@@ -3,23 +3,23 @@
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::time::{Span, Wall};
 
 use super::compose_labels::{CONTAINER_NAME, project_and_service};
 use super::container::ContainerStanding;
-use super::encoding::schema::{Advisory, Since};
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
 use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::base::time::{Span, Wall};
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
 pub const LEASE: Span = Span::from_secs(5);
 
 /// Maximum time between the worker's stop signal and SIGKILL when a short lease expires.
-pub(crate) const LEASE_GRACE_MAX: Span = Span::from_secs(2);
+pub const LEASE_GRACE_MAX: Span = Span::from_secs(2);
 
 /// If no daemon is running, the shim enforces the lease: it sends the stop signal at expiry, and
 /// SIGKILL after the shorter of the task's grace period and this.
@@ -171,8 +171,8 @@ impl Task {
 
     /// The lowest feature level at which a node can run the task.
     #[must_use]
-    pub(crate) fn required_level(&self) -> u32 {
-        super::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
+    pub fn required_level(&self) -> u32 {
+        skep_base::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
     }
 
     /// Like [`TaskSpec::takes_service_addresses`], but also true for a sole replica.
@@ -182,7 +182,7 @@ impl Task {
     }
 
     /// Whether it would compete with another task of its slot for an address or a namespace.
-    pub(crate) fn excludes_overlap(&self) -> bool {
+    pub fn excludes_overlap(&self) -> bool {
         self.is_sole_replica || self.spec.excludes_overlap()
     }
 
@@ -195,7 +195,7 @@ impl Task {
 
     /// Whether the task survives a failing health check.
     #[must_use]
-    pub(crate) fn keeps_unhealthy(&self) -> bool {
+    pub fn keeps_unhealthy(&self) -> bool {
         self.spec.container.options.keep_unhealthy
     }
 
@@ -320,9 +320,9 @@ pub struct TaskStatus {
 
 #[cfg(test)]
 mod tests {
-    use crate::model::fixture as sample;
-    use crate::model::object::Object;
-    use crate::model::service::OnDisconnect;
+    use crate::fixture as sample;
+    use crate::object::Object;
+    use crate::service::OnDisconnect;
 
     #[test]
     fn on_disconnect_change_outdates_a_task_but_placement_does_not() {

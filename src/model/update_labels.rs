@@ -2,10 +2,11 @@
 //!
 //! A write that changes only these labels runs no job again, and keeps the rollback target.
 
+use skep_base::collections::BTreeSet;
+
 use super::engine::task::Platform;
 use super::image::digest::Digest;
 use super::service::Labels;
-use crate::base::collections::BTreeSet;
 
 /// The feature level from which the leader knows these labels.
 pub const LEVEL: u32 = 11;
@@ -14,7 +15,7 @@ pub(crate) const PREFIX: &str = "skep.update.";
 
 const DISABLED: &str = "skep.update.disabled";
 const FAILED_IMAGE: &str = "skep.update.failed-image";
-pub(crate) const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
+pub const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
 
 /// Digests, separated by commas.
 const FAILED_MANIFESTS: &str = "skep.update.failed-manifests";

@@ -3,9 +3,10 @@
 //! The reported state alone misleads. A task stays `running` while its node is down, and after a
 //! reboot until its container has started again or its data has returned.
 
+use skep_base::time::Wall;
+
 use super::engine;
 use super::task::{TaskState, TaskStatus};
-use crate::base::time::Wall;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {

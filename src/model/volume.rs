@@ -2,11 +2,11 @@
 //! claimed bind source has the same record as a volume, with its path as the name.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Advisory;
+use skep_base::id::{NodeId, TaskId};
 
-use super::encoding::schema::Advisory;
 use super::service::Labels;
 use super::volume_copy::Stamp;
-use crate::base::id::{NodeId, TaskId};
 
 /// With the value `false`, this volume label of a mount lets the task move without its data.
 pub const LABEL_PINNED: &str = "skep.pinned";
@@ -21,7 +21,7 @@ pub const RESOURCE_KIND: &str = "volume";
 pub const NODE_VOLUMES_MAX: usize = 512;
 
 /// The most claims on one volume. Those of removed services are dropped first.
-pub(crate) const CLAIMS_MAX: usize = 256;
+pub const CLAIMS_MAX: usize = 256;
 
 /// File system types whose data is remote or volatile.
 const NON_LOCAL_TYPES: [&str; 9] =

@@ -12,10 +12,10 @@
 //! cannot reach the leader restarts that image's tasks, and stops them once it reaches the leader.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::Since;
 
-use super::encoding::schema::Since;
-use crate::base::collections::BTreeMap;
-use crate::model::volume::argument;
+use crate::volume::argument;
 
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;
@@ -101,7 +101,7 @@ impl ClaimedCopy {
 
     /// Whether the user has removed this copy or replaced it with `found`.
     #[must_use]
-    pub(crate) fn was_removed(&self, found: Option<Stamp>, removed: &[u64]) -> bool {
+    pub fn was_removed(&self, found: Option<Stamp>, removed: &[u64]) -> bool {
         removed.contains(&self.stamp.id) && found.is_none_or(|it| it.id != self.stamp.id)
     }
 

@@ -1,9 +1,8 @@
 //! The stored record of a volume move. `logic::volume_moves` describes the protocol.
 
 use serde::{Deserialize, Serialize};
-
-use super::encoding::wire::{self, Kind, WireError};
-use crate::base::id::NodeId;
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::NodeId;
 
 /// The kind of the store resources that hold a [`VolumeMove`]. Their name is the move's id.
 pub const RESOURCE_KIND: &str = "volume-move";
@@ -12,16 +11,16 @@ pub const RESOURCE_KIND: &str = "volume-move";
 pub const LEVEL: u32 = 5;
 
 /// The most unfinished moves. A further one is refused.
-pub(crate) const MOVES_MAX: usize = 512;
+pub const MOVES_MAX: usize = 512;
 
 /// The most finished moves that remain when a move starts. The oldest are removed.
-pub(crate) const HISTORY_MAX: usize = 64;
+pub const HISTORY_MAX: usize = 64;
 
 /// The most volumes in one move. A larger group is refused.
 pub const GROUP_MAX: usize = 64;
 
 /// The most services that a record names. Others move without being named.
-pub(crate) const SERVICES_MAX: usize = 64;
+pub const SERVICES_MAX: usize = 64;
 
 /// The longest stored error message in bytes. A longer one is truncated.
 pub const ERROR_BYTES_MAX: usize = 1 << 10;
@@ -122,7 +121,7 @@ impl VolumeMove {
 
     /// The log index at which the move started.
     #[must_use]
-    pub(crate) const fn start_index(&self) -> u64 {
+    pub const fn start_index(&self) -> u64 {
         self.id & ((1 << EPOCH_SHIFT) - 1)
     }
 

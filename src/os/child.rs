@@ -14,8 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-use crate::host::os::poll;
-use crate::host::os::process;
+use crate::poll;
+use crate::process;
 
 /// Maximum output captured per stream; the rest is read and discarded.
 const OUTPUT_BYTES_MAX: usize = 4 << 20;
@@ -29,7 +29,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error from running a program.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ChildError {
+pub enum ChildError {
     /// Spawning or pipe I/O failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -40,11 +40,7 @@ pub(crate) enum ChildError {
 
 /// Runs a program in its own process group, writes `input` to it and waits for it to exit. Kills
 /// the group after `timeout`.
-pub(crate) fn run(
-    command: &mut Command,
-    input: &[u8],
-    timeout: Duration,
-) -> Result<Output, ChildError> {
+pub fn run(command: &mut Command, input: &[u8], timeout: Duration) -> Result<Output, ChildError> {
     let deadline = Instant::now() + timeout;
     let stdin = if input.is_empty() { Stdio::null() } else { Stdio::piped() };
     command.process_group(0).stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -140,7 +136,7 @@ fn read_output<R: Read + Into<OwnedFd>>(
 
 /// Kills a child and its process group. The child is not reaped yet, so its PID cannot have been
 /// reused.
-pub(in crate::host) fn kill_group(child: &mut Child) {
+pub fn kill_group(child: &mut Child) {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap_or(i32::MAX));
     log_err!(debug, killpg(group, Signal::SIGKILL), "cannot kill process group {group}");
     let deadline = Instant::now() + KILL_TIMEOUT;
@@ -153,8 +149,8 @@ pub(in crate::host) fn kill_group(child: &mut Child) {
 }
 
 /// Creates a program that hangs regardless of its arguments.
-#[cfg(test)]
-pub(in crate::host) fn hanging_program(name: &str) -> std::path::PathBuf {
+#[cfg(any(test, feature = "fixtures"))]
+pub fn hanging_program(name: &str) -> std::path::PathBuf {
     let path = std::env::temp_dir().join(format!("skep-{name}-{}", std::process::id()));
     // Written by a separate process, so that no other thread can hold it open for writing
     // (ETXTBSY).

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use nix::time::{ClockId, clock_gettime};
-
-use crate::base::time::{Now, Time, Wall};
+use skep_base::time::{Now, Time, Wall};
 
 /// The kernel's boot id: 36 characters, regenerated at each boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
@@ -54,20 +53,20 @@ impl Clock {
     /// Converts `at` to an `Instant`. Returns the current instant if `at` is in the past or would
     /// overflow.
     #[must_use]
-    pub(crate) fn instant(&self, at: Time) -> Instant {
+    pub fn instant(&self, at: Time) -> Instant {
         let now = Instant::now();
         now.checked_add(at.since(self.mono()).as_std()).unwrap_or(now)
     }
 
     /// Converts `at` to `CLOCK_BOOTTIME`, which is comparable across processes.
     #[must_use]
-    pub(crate) fn since_boot(&self, at: Time) -> Duration {
+    pub fn since_boot(&self, at: Time) -> Duration {
         self.origin.saturating_add(Duration::from_micros(at.0))
     }
 }
 
 /// Time since boot, including suspend.
-pub(crate) fn since_boot() -> Duration {
+pub fn since_boot() -> Duration {
     // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from).unwrap_or_default()
 }
@@ -98,7 +97,7 @@ static OFFSET: OnceLock<PathBuf> = OnceLock::new();
 
 /// Offsets this process's wall clock by the seconds in `file`, which is reread on every call. For
 /// tests only: time namespaces do not cover the wall clock.
-pub(crate) fn set_offset_file(file: PathBuf) {
+pub fn set_offset_file(file: PathBuf) {
     // The first file set wins.
     if OFFSET.set(file).is_err() {
         log::debug!("the wall clock offset file is already set");
@@ -107,7 +106,7 @@ pub(crate) fn set_offset_file(file: PathBuf) {
 
 /// When this program was built.
 #[must_use]
-pub(crate) const fn build_time() -> Wall {
+pub const fn build_time() -> Wall {
     Wall(BUILD_SECS * 1_000_000)
 }
 
@@ -126,14 +125,15 @@ const fn parse_decimal(text: &[u8]) -> u64 {
 ///
 /// # Errors
 /// When `/proc` is not mounted.
-pub(crate) fn boot_id() -> io::Result<String> {
+pub fn boot_id() -> io::Result<String> {
     fs::read_to_string(BOOT_ID_FILE).map(|text| text.trim().to_owned())
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_base::time::Span;
+
     use super::*;
-    use crate::base::time::Span;
 
     #[test]
     fn time_is_monotonic_and_boot_id_is_stable() {

@@ -8,10 +8,10 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 
 /// A timer that never expires, and that the kernel cancels when the clock is set.
 #[derive(Debug)]
-pub(crate) struct ClockSteps(Async<TimerFd>);
+pub struct ClockSteps(Async<TimerFd>);
 
 impl ClockSteps {
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
         let flags =
             TimerSetTimeFlags::TFD_TIMER_ABSTIME | TimerSetTimeFlags::TFD_TIMER_CANCEL_ON_SET;
@@ -21,7 +21,7 @@ impl ClockSteps {
     }
 
     /// Completes if the clock has been set since the last call.
-    pub(crate) async fn next(&self) -> io::Result<()> {
+    pub async fn next(&self) -> io::Result<()> {
         self.0.readable().await?;
         match nix::unistd::read(self.0.get_ref(), &mut [0; 8]) {
             Ok(_) | Err(nix::Error::ECANCELED | nix::Error::EAGAIN) => Ok(()),

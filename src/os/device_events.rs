@@ -35,7 +35,7 @@ const IGNORED_PATHS: [&str; 9] = [
 /// Whether this is a host device or a directory that may contain some. World-writable directories
 /// are excluded.
 #[must_use]
-pub(crate) fn is_host_device(entry: &DirEntry) -> bool {
+pub fn is_host_device(entry: &DirEntry) -> bool {
     let path = entry.path();
     let is_world_writable = |it: Metadata| it.is_dir() && it.mode() & 0o002 != 0;
     !IGNORED_PATHS.iter().any(|it| path == Path::new(it))
@@ -44,14 +44,14 @@ pub(crate) fn is_host_device(entry: &DirEntry) -> bool {
 
 /// A watcher for device changes.
 #[derive(Debug)]
-pub(crate) struct DeviceEvents {
+pub struct DeviceEvents {
     inotify: Async<Inotify>,
     directory: PathBuf,
 }
 
 impl DeviceEvents {
     /// Starts watching.
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         Self::open_at(Path::new(DEV_DIR))
     }
 
@@ -63,7 +63,7 @@ impl DeviceEvents {
     }
 
     /// Waits until a device is added or removed.
-    pub(crate) async fn changed(&self) -> io::Result<()> {
+    pub async fn changed(&self) -> io::Result<()> {
         self.inotify.readable().await?;
         loop {
             match self.inotify.get_ref().read_events() {

@@ -11,7 +11,7 @@ const BOOT_LINKS: [&str; 4] = [
 ];
 
 /// The link that enables Docker, if there is one.
-pub(crate) fn boot_link() -> Option<&'static str> {
+pub fn boot_link() -> Option<&'static str> {
     BOOT_LINKS.into_iter().find(|link| is_enabled(Path::new(link)))
 }
 

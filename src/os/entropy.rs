@@ -4,7 +4,7 @@
 use std::io;
 
 /// 128 random bits, for an id.
-pub(crate) fn u128() -> io::Result<u128> {
+pub fn u128() -> io::Result<u128> {
     bytes().map(u128::from_ne_bytes)
 }
 
@@ -14,7 +14,7 @@ pub fn bytes32() -> io::Result<[u8; 32]> {
 }
 
 /// `N` random bytes.
-pub(crate) fn bytes<const N: usize>() -> io::Result<[u8; N]> {
+pub fn bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).map_err(io::Error::from)?;
     Ok(bytes)

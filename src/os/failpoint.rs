@@ -135,7 +135,7 @@ pub fn arm(armed: Armed) {
 
 /// Counts a hit, and kills the process if it is the armed one.
 #[inline]
-pub(crate) fn hit(point: Point) {
+pub fn hit(point: Point) {
     if ARMED.load(Ordering::Relaxed) == point as u16 + 1 {
         count_hit();
     }

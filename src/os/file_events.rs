@@ -21,7 +21,7 @@ const ENTRY_EVENTS: AddWatchFlags =
 
 /// A watcher for changes of a fixed set of files.
 #[derive(Debug)]
-pub(crate) struct FileEvents {
+pub struct FileEvents {
     inotify: Async<Inotify>,
     paths: Vec<PathBuf>,
     /// Directories with the name of the entry that matters, and files without a name.
@@ -30,7 +30,7 @@ pub(crate) struct FileEvents {
 
 impl FileEvents {
     /// Starts watching these absolute paths.
-    pub(crate) fn open(paths: Vec<PathBuf>) -> io::Result<Self> {
+    pub fn open(paths: Vec<PathBuf>) -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
         let mut events = Self { inotify: Async::new(inotify)?, paths, watches: Vec::new() };
         events.update_watches();
@@ -38,7 +38,7 @@ impl FileEvents {
     }
 
     /// Waits until a file may have changed. Cancelling the future loses no change.
-    pub(crate) async fn changed(&mut self) -> io::Result<()> {
+    pub async fn changed(&mut self) -> io::Result<()> {
         while !self.take_changes()? {
             self.inotify.readable().await?;
         }

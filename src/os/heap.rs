@@ -143,8 +143,9 @@ unsafe impl GlobalAlloc for Heap {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::rng::Rng;
+
     use super::*;
-    use crate::base::rng::Rng;
 
     /// Allocates a block and fills it with `fill`.
     fn alloc_filled(heap: &Heap, size: usize, fill: u8) -> (*mut u8, Layout) {

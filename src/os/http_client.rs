@@ -17,7 +17,7 @@ const WRITE_BYTES: usize = 128 << 10;
 
 /// Why a request was not sent.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SendError {
+pub enum SendError {
     #[error("{0}")]
     Invalid(String),
     /// The request's body cannot be read.
@@ -27,7 +27,7 @@ pub(crate) enum SendError {
 
 /// Percent-encodes text for a path or query.
 #[must_use]
-pub(crate) fn encode(text: &str) -> String {
+pub fn encode(text: &str) -> String {
     let mut out = String::new();
     for byte in text.bytes() {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
@@ -41,7 +41,7 @@ pub(crate) fn encode(text: &str) -> String {
 
 /// Writes the request. A body without a `Content-Length` is chunked. A failed write is returned as
 /// the inner error, because a response may still follow it.
-pub(crate) fn send(
+pub fn send(
     socket: &mut dyn Write,
     head: Builder,
     body: &mut dyn Read,
@@ -98,12 +98,12 @@ enum Framing {
 
 impl<R: Read> Body<R> {
     /// The response to `call`. [`Self::read_head`] must succeed before the body is read.
-    pub(crate) fn new(reader: R, call: Call<RecvResponse>) -> Self {
+    pub fn new(reader: R, call: Call<RecvResponse>) -> Self {
         Self { reader, input: Vec::new(), framing: Framing::Head(Box::new(call)) }
     }
 
     /// Reads the response head. A malformed or missing one is an `InvalidData` error.
-    pub(crate) fn read_head(&mut self) -> io::Result<Parts> {
+    pub fn read_head(&mut self) -> io::Result<Parts> {
         let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason);
         let head = loop {
             let Framing::Head(call) = &mut self.framing else { return Err(invalid("no head")) };
@@ -138,7 +138,7 @@ impl<R: Read> Body<R> {
     }
 
     /// The connection.
-    pub(crate) fn get_ref(&self) -> &R {
+    pub fn get_ref(&self) -> &R {
         &self.reader
     }
 

@@ -1,23 +1,35 @@
-//! Thin wrappers around kernel facilities: clocks, processes, sockets, mounts and cgroups.
+//! The operating system, for crates that perform I/O: clocks, processes, sockets and mounts, and in
+//! [`disk`] the Raft log and the state files.
 
-pub mod cgroup_home;
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+#![allow(unsafe_code, reason = "system calls that nix does not wrap")]
+
+#[macro_use]
+extern crate skep_base;
+
 pub mod child;
 pub mod clock;
-pub(crate) mod clock_steps;
+pub mod clock_steps;
 pub mod code_lock;
 pub mod device_events;
-pub(crate) mod docker;
+pub mod disk;
+pub mod docker;
 pub mod entropy;
 pub mod failpoint;
-pub(crate) mod file_events;
+pub mod file_events;
 pub mod heap;
+pub mod http_client;
 pub mod log;
-pub(crate) mod log_repeats;
+pub mod log_repeats;
 pub mod mount_table;
-pub(crate) mod poll;
+pub mod poll;
 pub mod process;
-pub(crate) mod reactor;
+pub mod reactor;
 pub mod seqpacket;
-pub(crate) mod time_zone;
+pub mod time_zone;
 pub mod tree;
-pub(crate) mod wan;
+pub mod wan;

@@ -17,11 +17,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::time::Instant;
 
 use log::{Level, LevelFilter, Log, Metadata, Record};
+use skep_base::escape;
+use skep_base::sync::Mutex;
 
-use crate::base::escape;
-use crate::base::sync::Mutex;
-use crate::host::os::clock;
-use crate::host::os::log_repeats::Repeats;
+use crate::clock;
+use crate::log_repeats::Repeats;
 
 /// Size at which the log file is rotated to `NAME.1`.
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -38,7 +38,7 @@ const LEVEL_VARIABLE: &str = "SKEP_LOG";
 thread_local!(static MAY_BLOCK: Cell<bool> = const { Cell::new(true) });
 
 /// Starts logging; a second call does nothing.
-pub(crate) fn init() {
+pub fn init() {
     let configured = std::env::var(LEVEL_VARIABLE).ok();
     let level = configured.and_then(|text| text.parse().ok()).unwrap_or(LevelFilter::Info);
     let logger = Logger {
@@ -59,12 +59,12 @@ pub(crate) fn init() {
 
 /// Lets the blocking pool write this thread's records, so that a stalled disk or journal cannot
 /// stall the thread. The process must flush the logger before it exits; a panic does so.
-pub(crate) fn never_block() {
+pub fn never_block() {
     MAY_BLOCK.set(false);
 }
 
 /// Prints unformatted text, such as usage or version, to stderr or stdout.
-pub(crate) fn print_plain(text: &str, error: bool) {
+pub fn print_plain(text: &str, error: bool) {
     let written = if error {
         io::stderr().lock().write_all(text.as_bytes())
     } else {

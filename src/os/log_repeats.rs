@@ -28,15 +28,15 @@ struct Seen {
 
 /// The recent errors and warnings, least recent first.
 #[derive(Debug, Default)]
-pub(crate) struct Repeats(Vec<Seen>);
+pub struct Repeats(Vec<Seen>);
 
 impl Repeats {
-    pub(crate) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self(Vec::new())
     }
 
     /// Returns the text to log, or `None` for a repetition.
-    pub(crate) fn filter(&mut self, now: Instant, level: Level, text: String) -> Option<String> {
+    pub fn filter(&mut self, now: Instant, level: Level, text: String) -> Option<String> {
         if level == Level::Info {
             self.0.retain(|it| it.level == Level::Error);
         }

@@ -12,10 +12,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::socket::{
     AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
 };
+use skep_archive::mounts::{MOUNTINFO, column, listed_in_fstab, table, usable};
+use skep_archive::mounts::{Mounted, resolve};
 
-use crate::archive::mounts::{MOUNTINFO, column, listed_in_fstab, table, usable};
-pub(crate) use crate::archive::mounts::{Mounted, missing_mount, resolve};
-use crate::host::os::poll;
+use crate::poll;
 
 /// The current mount points, oldest first.
 ///
@@ -29,7 +29,7 @@ pub fn mounted() -> io::Result<Vec<PathBuf>> {
 ///
 /// # Errors
 /// When the kernel's table cannot be read.
-pub(crate) fn file_system_type(path: &Path) -> io::Result<PathBuf> {
+pub fn file_system_type(path: &Path) -> io::Result<PathBuf> {
     Ok(find_type(&resolve(path), &fs::read("/proc/self/mounts")?))
 }
 
@@ -41,19 +41,11 @@ fn find_type(path: &Path, table: &[u8]) -> PathBuf {
     found.max_by_key(|(point, _)| point.parent().is_some()).unwrap_or_default().1
 }
 
-impl Mounted {
-    /// Whether the mount point no longer leads to this file system.
-    fn is_lost(&self, table: &[Self]) -> bool {
-        let mut here = table.iter().filter(|it| it.point == self.point);
-        self.is_dead() || !here.any(|it| it.device == self.device || it.is_automount)
-    }
-}
-
 /// Whether the disk of the mount at `point` was unplugged.
 ///
 /// # Errors
 /// When the kernel's table cannot be read.
-pub(crate) fn is_dead(point: &Path) -> io::Result<bool> {
+pub fn is_dead(point: &Path) -> io::Result<bool> {
     Ok(table()?.iter().any(|it| it.point == point && it.is_dead()))
 }
 
@@ -61,7 +53,7 @@ pub(crate) fn is_dead(point: &Path) -> io::Result<bool> {
 ///
 /// # Errors
 /// When a table cannot be read.
-pub(crate) fn listed_mounts_of(paths: &[PathBuf]) -> io::Result<Vec<Mounted>> {
+pub fn listed_mounts_of(paths: &[PathBuf]) -> io::Result<Vec<Mounted>> {
     let (listed, table) = (listed_in_fstab()?, table()?);
     Ok(paths.iter().filter_map(|path| find_listed(&resolve(path), &listed, &table)).collect())
 }
@@ -85,7 +77,7 @@ fn find_listed(path: &Path, listed: &[PathBuf], table: &[Mounted]) -> Option<Mou
 ///
 /// # Errors
 /// When the kernel's table cannot be read or watched.
-pub(crate) fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
+pub fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Result<()> {
     // The kernel reports every change since the file was opened.
     let changes = File::open(MOUNTINFO)?;
     while should_wait() && !usable(table()?, &|it| it == point).iter().any(|it| it == point) {
@@ -99,7 +91,7 @@ pub(crate) fn wait_for(point: &Path, should_wait: impl Fn() -> bool) -> io::Resu
 ///
 /// # Errors
 /// When the kernel's table or its device events cannot be read.
-pub(crate) fn wait_for_loss(mount: &Mounted, should_wait: impl Fn() -> bool) -> io::Result<()> {
+pub fn wait_for_loss(mount: &Mounted, should_wait: impl Fn() -> bool) -> io::Result<()> {
     let (changes, flags) =
         (File::open(MOUNTINFO)?, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK);
     let devices = socket(
@@ -123,8 +115,9 @@ pub(crate) fn wait_for_loss(mount: &Mounted, should_wait: impl Fn() -> bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use skep_archive::mounts::parse;
+
     use super::*;
-    use crate::archive::mounts::parse;
 
     #[test]
     fn a_path_has_the_type_of_its_newest_mount() {

@@ -13,7 +13,7 @@ const FILES_HARD_DEFAULT: u64 = 4096;
 ///
 /// # Errors
 /// When there is no such process or the kernel is older than 5.3.
-pub(crate) fn pidfd(pid: u32) -> io::Result<OwnedFd> {
+pub fn pidfd(pid: u32) -> io::Result<OwnedFd> {
     let pid = libc::pid_t::try_from(pid).map_err(io::Error::other)?;
     // SAFETY: the call takes two plain integers and touches no memory of this process.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
@@ -27,14 +27,14 @@ pub(crate) fn pidfd(pid: u32) -> io::Result<OwnedFd> {
 
 /// Raises the soft limit on open files to the hard limit, because the daemon holds several for each
 /// container, client and log reader. Shims reset the limit for containers.
-pub(crate) fn raise_nofile_limit() -> nix::Result<()> {
+pub fn raise_nofile_limit() -> nix::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
 }
 
 /// The hard limit on open files, or the kernel's default if it cannot be read.
 #[must_use]
-pub(crate) fn nofile_hard_limit() -> u64 {
+pub fn nofile_hard_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(FILES_HARD_DEFAULT, |(_, hard)| hard)
 }
 

@@ -16,9 +16,8 @@ use nix::sys::socket::{
     UnixAddr, accept4, bind, connect, getsockopt, listen, recvmsg, sendmsg, setsockopt, socket,
     sockopt,
 };
-
-use crate::base::io_error::ignore_not_found;
-use crate::model::protocol::control::{Message, MessageError, PACKET_BYTES_MAX};
+use skep_base::io_error::ignore_not_found;
+use skep_model::protocol::control::{Message, MessageError, PACKET_BYTES_MAX};
 
 /// The kernel's limit on descriptors per packet (`SCM_MAX_FD`). A buffer of this size never
 /// truncates any.
@@ -75,7 +74,7 @@ pub struct Received {
 
 /// Listens at `path`, atomically replacing any existing socket. The holder of the exec root's lock
 /// owns the path.
-pub(crate) fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
+pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
     let path_error = |source: Errno| ControlError::Path { path: path.to_owned(), source };
     let temp_path = path.with_extension(format!("sock.{}", std::process::id()));
     remove(&temp_path).map_err(path_error)?;
@@ -97,7 +96,7 @@ pub(crate) fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
 ///
 /// # Errors
 /// If accept fails, or the peer runs as another user. The connection is then closed.
-pub(crate) fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
+pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     match accept4(listener.as_raw_fd(), flags) {
         Ok(raw) => {
@@ -145,7 +144,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`ControlError::Disconnected`] if the peer disconnected.
-    pub(crate) fn try_send(
+    pub fn try_send(
         &self,
         message: &Message,
         descriptors: &[BorrowedFd<'_>],
@@ -169,7 +168,7 @@ impl Channel {
     ///
     /// # Errors
     /// [`ControlError::Disconnected`] at EOF, or [`ControlError::Message`] for a malformed message.
-    pub(crate) fn try_recv(&self) -> Result<Option<Received>, ControlError> {
+    pub fn try_recv(&self) -> Result<Option<Received>, ControlError> {
         let mut packet = vec![0u8; PACKET_BYTES_MAX + 1];
         let mut space = cmsg_space!([RawFd; DESCRIPTORS_MAX]);
         let (length, flags, descriptors) = {
@@ -270,19 +269,19 @@ impl Deadline {
 
     /// Whether the deadline has passed.
     #[must_use]
-    pub(crate) fn is_expired(&self) -> bool {
+    pub fn is_expired(&self) -> bool {
         Instant::now() >= self.at
     }
 
     /// The remaining time, or zero.
     #[must_use]
-    pub(crate) fn remaining(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         self.at.saturating_duration_since(Instant::now())
     }
 
     /// The timeout error for this deadline.
     #[must_use]
-    pub(crate) const fn timeout_error(&self) -> ControlError {
+    pub const fn timeout_error(&self) -> ControlError {
         ControlError::Timeout(self.span)
     }
 }

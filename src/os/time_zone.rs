@@ -7,7 +7,7 @@ use jiff::tz::TimeZone;
 const DATABASE: &str = "/usr/share/zoneinfo";
 
 /// The zone's current rule as a POSIX `TZ` value, which is the last line of its file (RFC 9636).
-pub(crate) fn zone_rule(name: &str) -> Result<String, String> {
+pub fn zone_rule(name: &str) -> Result<String, String> {
     if name.is_empty() || name.eq_ignore_ascii_case("UTC") {
         return Ok("UTC0".to_owned());
     }

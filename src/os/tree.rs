@@ -10,13 +10,13 @@ use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::io_error::{if_exists, ignore_not_found};
+use skep_base::io_error::{if_exists, ignore_not_found};
 
 /// Removes `path`, whatever its type. Succeeds if it does not exist. Never follows symlinks.
 ///
 /// # Errors
 /// If an entry such as a mount point cannot be removed. Calling again resumes.
-pub(crate) fn remove_tree(path: &Path) -> io::Result<()> {
+pub fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_dir() => {}
         Ok(_) => return ignore_not_found(fs::remove_file(path)),

@@ -9,7 +9,7 @@ use nix::libc;
 const UNSENT_BYTES_MAX: libc::c_int = 128 * 1024;
 
 /// Limits the unsent data of a socket, so that a slow link applies backpressure in small steps.
-pub(crate) fn limit_unsent(fd: BorrowedFd<'_>) {
+pub fn limit_unsent(fd: BorrowedFd<'_>) {
     let bytes = UNSENT_BYTES_MAX;
     let length = libc::socklen_t::try_from(size_of_val(&bytes)).unwrap_or(0);
     let (level, name) = (libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT);

@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
 
-use crate::proxy::net::injector::Injector;
-use crate::proxy::poller::Poller;
-use crate::proxy::routing::{Routes, Target};
+use crate::net::injector::Injector;
+use crate::poller::Poller;
+use crate::routing::{Routes, Target};
 
 /// How long accepting pauses when the kernel is short of descriptors or memory.
 const PAUSE_US: u64 = 100_000;

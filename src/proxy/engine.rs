@@ -16,22 +16,22 @@ use std::time::Instant;
 
 use nix::errno::Errno;
 use nix::sys::epoll::{EpollEvent, EpollFlags, EpollTimeout};
+use skep_model::protocol::control::parts::stats;
+use skep_model::protocol::control::{Applied, Message, Peers, RefusalReason, Totals};
+use skep_model::protocol::route::{Listener, RouteError, RouteTable};
+use skep_model::service::Protocol;
+use skep_os::seqpacket::Deadline;
 
-use crate::host::os::seqpacket::Deadline;
-use crate::model::protocol::control::parts::stats;
-use crate::model::protocol::control::{Applied, Message, Peers, RefusalReason, Totals};
-use crate::model::protocol::route::{Listener, RouteError, RouteTable};
-use crate::model::service::Protocol;
-use crate::proxy::context::Context;
-use crate::proxy::control::{Command, Control, Inherited, MESSAGES_MAX};
-use crate::proxy::dns::{self, Dns};
-use crate::proxy::floating_ip::FloatingIp;
-use crate::proxy::poller::{RedirectSocket, Tag};
-use crate::proxy::redirect::{Redirect, Traffic};
-use crate::proxy::slab::{Key, earliest};
-use crate::proxy::tcp::{Side, Tcp};
-use crate::proxy::tunnel::Tunnels;
-use crate::proxy::udp::Udp;
+use crate::context::Context;
+use crate::control::{Command, Control, Inherited, MESSAGES_MAX};
+use crate::dns::{self, Dns};
+use crate::floating_ip::FloatingIp;
+use crate::poller::{RedirectSocket, Tag};
+use crate::redirect::{Redirect, Traffic};
+use crate::slab::{Key, earliest};
+use crate::tcp::{Side, Tcp};
+use crate::tunnel::Tunnels;
+use crate::udp::Udp;
 
 const EVENTS_MAX: usize = 256;
 
@@ -343,11 +343,12 @@ impl Engine {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use skep_base::id::{NetworkId, TaskId};
+    use skep_model::protocol::route::{DNS_SERVERS_PREFIX, OverlayRoute};
+
     use super::*;
-    use crate::base::id::{NetworkId, TaskId};
-    use crate::model::protocol::route::{DNS_SERVERS_PREFIX, OverlayRoute};
-    use crate::proxy::context::Limits;
-    use crate::proxy::net::socket;
+    use crate::context::Limits;
+    use crate::net::socket;
 
     #[test]
     fn draining_waits_for_upstream_queries() {

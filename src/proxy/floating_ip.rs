@@ -8,17 +8,17 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use nix::sys::epoll::EpollFlags;
+use skep_base::error_chain;
+use skep_base::time::{Span, Time};
+use skep_host::floating_ip::{ArpSocket, Interface, write_warning};
+use skep_host::netlink::{self, NetlinkError};
+use skep_logic::floating_ip::{Election, Input, LIFETIME_SECS, Output};
+use skep_model::floating_ip::{Usage, format_mac};
+use skep_model::protocol::arp::Rank;
+use skep_model::protocol::route::FloatingIpRoute;
 
-use crate::base::error_chain;
-use crate::base::time::{Span, Time};
-use crate::host::floating_ip::{ArpSocket, Interface, write_warning};
-use crate::host::netlink::{self, NetlinkError};
-use crate::logic::floating_ip::{Election, Input, LIFETIME_SECS, Output};
-use crate::model::floating_ip::{Usage, format_mac};
-use crate::model::protocol::arp::Rank;
-use crate::model::protocol::route::FloatingIpRoute;
-use crate::proxy::context::Context;
-use crate::proxy::poller::Tag;
+use crate::context::Context;
+use crate::poller::Tag;
 
 /// How often the interface is looked up, except on a standby whose probes get responses.
 const REFRESH_INTERVAL: Span = Span::from_secs(1);

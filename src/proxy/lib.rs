@@ -20,6 +20,16 @@
 //! the [`poller`] and the routes ([`routing`]). Results flow back against the direction of calls as
 //! return values or queued events. [`net`] and [`slab`] are building blocks without proxy state.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+#![allow(unsafe_code, reason = "splice and file descriptor passing")]
+
+#[macro_use]
+extern crate skep_base;
+
 mod context;
 mod control;
 mod dns;
@@ -36,5 +46,5 @@ mod tunnel;
 mod udp;
 
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use dns::fuzz::dns as fuzz_dns;
+pub use dns::fuzz::dns as fuzz_dns;
 pub use start::run;

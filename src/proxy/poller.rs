@@ -4,7 +4,7 @@ use std::os::fd::AsFd;
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
-use crate::proxy::slab::Key;
+use crate::slab::Key;
 
 /// Edge-triggered interest in reading and writing.
 pub(super) const READ_WRITE: EpollFlags =

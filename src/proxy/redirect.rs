@@ -24,15 +24,15 @@ use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{
     ControlMessageOwned, MsgFlags, SockaddrIn, getpeername, getsockname, recv, recvmsg,
 };
+use skep_host::net::Names;
+use skep_host::netlink::nflog;
+use skep_model::protocol::route::ListenKey;
+use skep_model::protocol::tunnel::MESH_PORT;
+use skep_model::service::Protocol;
 
-use crate::host::net::Names;
-use crate::host::netlink::nflog;
-use crate::model::protocol::route::ListenKey;
-use crate::model::protocol::tunnel::MESH_PORT;
-use crate::model::service::Protocol;
-use crate::proxy::context::Context;
-use crate::proxy::net::{packet, socket};
-use crate::proxy::poller::{RedirectSocket, Tag};
+use crate::context::Context;
+use crate::net::{packet, socket};
+use crate::poller::{RedirectSocket, Tag};
 
 /// Packets or connections handled before yielding to other events.
 const BATCH_MAX: usize = 64;

@@ -19,26 +19,26 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::SigSet;
 use nix::sys::stat::Mode;
 use nix::unistd::{ForkResult, dup2_stderr, dup2_stdin, dup2_stdout, fork, pipe2, setsid};
-
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::base::sync::Mutex;
-use crate::host::flag_help;
-use crate::host::net::Names;
-use crate::host::os::code_lock::lock_used_code;
-use crate::host::os::log_repeats::Repeats;
-use crate::host::os::seqpacket::{ControlError, Deadline, listen_at};
-use crate::model::protocol::control::{BUILD_CHARS_MAX, PortError};
-use crate::model::protocol::route::{
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_base::sync::Mutex;
+use skep_host::flag_help;
+use skep_host::net::Names;
+use skep_model::protocol::control::{BUILD_CHARS_MAX, PortError};
+use skep_model::protocol::route::{
     Backend, LISTENERS_MAX, ListenKey, Listener, RouteError, Source,
 };
-use crate::model::service::{Protocol, PublishMode};
-use crate::proxy::context::{Context, Limits};
-use crate::proxy::control::Control;
-use crate::proxy::dns::Dns;
-use crate::proxy::engine::Engine;
-use crate::proxy::net::pump::PIPES_MAX;
-use crate::proxy::redirect::Redirect;
+use skep_model::service::{Protocol, PublishMode};
+use skep_os::code_lock::lock_used_code;
+use skep_os::log_repeats::Repeats;
+use skep_os::seqpacket::{ControlError, Deadline, listen_at};
+
+use crate::context::{Context, Limits};
+use crate::control::Control;
+use crate::dns::Dns;
+use crate::engine::Engine;
+use crate::net::pump::PIPES_MAX;
+use crate::redirect::Redirect;
 
 /// Default limit on TCP connections. A low descriptor limit reduces it.
 const FLOWS_MAX: usize = 65_536;

@@ -8,9 +8,10 @@
 //! Once that time has passed, a response may be older than another leader's election. The leader is
 //! then confirmed again only by a quorum's prompt responses to a new round of heartbeats.
 
+use skep_base::time::Time;
+
 use super::leader::Leader;
 use super::{Raft, Role, quorum};
-use crate::base::time::Time;
 
 /// Whether a quorum is known to follow the leader.
 #[derive(Clone, Copy, Debug)]

@@ -7,14 +7,21 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::parse_frame;
+use skep_base::encoding::wire::{Frame, Kind, RECORD_BYTES_MAX, WireError};
 
 use super::io::{Entry, Members, Message, PROPOSAL_BYTES_MAX, Payload};
-use crate::logic::codec::{CodecError, STORE_SNAPSHOT_BYTES_MAX, parse_frame};
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Frame, Kind, RECORD_BYTES_MAX, WireError};
 
 /// Largest payload of a message's frame: one entry of the largest size, alone.
 pub const MESSAGE_FRAME_BYTES_MAX: usize = PROPOSAL_BYTES_MAX + (1 << 10);
+
+/// Space reserved for the membership and frame headers around a store snapshot.
+pub(crate) const SNAPSHOT_HEADER_BYTES: usize = 8 << 10;
+
+/// Largest snapshot: with the members and both frames it fits on the disk.
+pub const STORE_SNAPSHOT_BYTES_MAX: usize = wire::SNAPSHOT_BYTES_MAX - SNAPSHOT_HEADER_BYTES;
 
 /// Size limit of a membership frame.
 const MEMBERS_BYTES_MAX: usize = 4 << 10;

@@ -10,11 +10,12 @@
 //! excludes the member follows that leader. A new log counts as possibly truncated, because its
 //! node may have been a manager before.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+
 use super::io::{Body, Message, Output};
 use super::{Raft, Role, Truncation, quorum};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
 
 /// The votes received.
 #[derive(Debug, Default)]

@@ -4,12 +4,13 @@
 //! **Invariant:** `matched` is the in-memory prefix known to match the current leader's log.
 //! Acknowledgements cover only its durable part, and only once the leader's term is durable too.
 
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+
 use super::io::{Body, Entry, Output};
 use super::read::FollowerReads;
 use super::snapshot::IncomingSnapshot;
 use super::{INDEX_MAX, Raft, Truncation};
-use crate::base::id::NodeId;
-use crate::base::time::Time;
 
 /// Limit on bytes of entries that are not yet durable. Further appends are dropped; the leader
 /// retries and applies backpressure to clients.

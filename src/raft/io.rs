@@ -9,20 +9,19 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Span;
-use crate::model::encoding::wire::HardState;
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Span;
 
 /// Size limit of a message, including its entries or snapshot chunk.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Largest proposal. One entry may be larger than [`MESSAGE_BYTES_MAX`]: it then travels alone.
-pub(crate) const PROPOSAL_BYTES_MAX: usize = 3 << 19;
+pub const PROPOSAL_BYTES_MAX: usize = 3 << 19;
 
 /// Maximum number of members, including learners.
-pub(crate) const MEMBERS_MAX: usize = 15;
+pub const MEMBERS_MAX: usize = 15;
 
 /// A write's sequence number. Writes become durable in this order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,6 +4,10 @@
 //! the long one otherwise. Two more heartbeats follow a lost one before any election timeout
 //! expires.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+
 use super::check_quorum::Confirmation;
 use super::follower::UNDURABLE_BYTES_MAX;
 use super::io::{Body, Output, Payload, ProposeError};
@@ -11,9 +15,6 @@ use super::progress::{Progress, ReplicationMode};
 use super::read::LeaderReads;
 use super::snapshot::OutgoingSnapshot;
 use super::{Raft, Role};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
 
 /// Leader state.
 #[derive(Debug)]
@@ -149,7 +150,7 @@ impl Raft {
     /// Whether the member responded within the fixed election timeout, whatever the jitter. Always
     /// true for the leader itself.
     #[must_use]
-    pub fn is_active(&self, now: Time, member: NodeId) -> bool {
+    pub(crate) fn is_active(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let fresh = |peer: &Progress| peer.idle_for(now) < self.config.timing.election_max;
         member == self.config.id || leader.peers.get(&member).is_some_and(fresh)
@@ -158,7 +159,7 @@ impl Raft {
     /// Whether the member is active and has responded since this leader's election. Decisions must
     /// not rely on a member that was already down before.
     #[must_use]
-    pub(crate) fn has_responded(&self, now: Time, member: NodeId) -> bool {
+    pub fn has_responded(&self, now: Time, member: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let responded = leader.peers.get(&member).is_some_and(Progress::has_responded);
         member == self.config.id || (responded && self.is_active(now, member))
@@ -176,7 +177,7 @@ impl Raft {
 
     /// Whether a proposal within the size limits would be accepted now.
     #[must_use]
-    pub(crate) fn accepts_proposals(&self) -> bool {
+    pub fn accepts_proposals(&self) -> bool {
         self.may_propose().is_ok()
     }
 

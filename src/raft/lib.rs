@@ -5,6 +5,46 @@
 //! It performs no I/O: it consumes [`Input`]s, produces [`Output`]s, and takes the time as an
 //! argument. Commands are opaque to it.
 //!
+//! A cluster of one member commits a command as soon as the caller has written it to the disk:
+//!
+//! ```
+//! use skep_base::{id::NodeId, time::Time};
+//! use skep_raft::Raft;
+//! use skep_raft::io::{Config, Input, Output, Payload, Recovered, Timing};
+//!
+//! let config = Config {
+//!     id: NodeId::new(1),
+//!     seed: [0; 32],
+//!     epoch: 0,
+//!     timing: Timing::default(),
+//!     uncommitted_bytes_max: 1 << 20,
+//!     in_flight_bytes_max: 1 << 20,
+//! };
+//! let now = Time(0);
+//! let mut outputs = Vec::new();
+//! let mut raft = Raft::new(config, Recovered::default(), now)?;
+//! raft.bootstrap(now, &mut outputs);
+//! raft.propose(now, b"hello".as_slice().into())?;
+//! raft.flush(now, &mut outputs);
+//!
+//! let mut committed = Vec::new();
+//! while !outputs.is_empty() {
+//!     for output in std::mem::take(&mut outputs) {
+//!         match output {
+//!             // A real caller syncs `write` to its disk first.
+//!             Output::Persist { ticket, write: _ } => {
+//!                 raft.step(now, Input::Persisted { ticket }, &mut outputs);
+//!             }
+//!             Output::Committed { entries } => committed.extend(entries),
+//!             // With more members, it also delivers each `Output::Send`.
+//!             _ => {}
+//!         }
+//!     }
+//! }
+//! assert_eq!(committed.last().unwrap().payload, Payload::Command(b"hello".as_slice().into()));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
 //! **Messages that wait for the disk** are derived from state rather than queued, so they are
 //! bounded: one vote, one acknowledgement (the highest) and one snapshot. [`Raft::flush`] releases
 //! them. Votes and acknowledgements are sent only when term, vote and entries are durable, and only
@@ -45,6 +85,11 @@ use std::sync::Arc;
 /// Size limit of a disk write. A single entry may exceed it.
 const WRITE_BYTES_MAX: u64 = 2 << 20;
 
+use skep_base::encoding::wire::HardState;
+use skep_base::id::NodeId;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+
 use self::election::VoteTally;
 use self::follower::FollowerState;
 use self::io::{
@@ -55,10 +100,6 @@ use self::leader::Leader;
 use self::log::Log;
 use self::timeouts::Delays;
 use self::writes::Writes;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::{Span, Time};
-use crate::model::encoding::wire::HardState;
 
 /// Messages with a higher term are ignored. Elections cannot realistically reach it.
 pub(crate) const TERM_MAX: u64 = 1 << 62;
@@ -476,7 +517,7 @@ impl Raft {
     /// The last durable index. The commit index may be ahead of it if a quorum outpaces this disk;
     /// snapshots may cover only durable entries.
     #[must_use]
-    pub(crate) const fn durable_index(&self) -> u64 {
+    pub const fn durable_index(&self) -> u64 {
         self.writes.durable()
     }
 
@@ -488,7 +529,7 @@ impl Raft {
 
     /// The entries after `index`, committed or not. `index` must not precede the snapshot.
     #[must_use]
-    pub(crate) fn entries_after(&self, index: u64) -> Vec<Entry> {
+    pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         self.log.entries(index, self.log.last())
     }
 
@@ -513,7 +554,7 @@ impl Raft {
     }
 
     /// Raises the epoch to the store's. A lower one is ignored.
-    pub(crate) fn set_epoch(&mut self, epoch: u64) {
+    pub fn set_epoch(&mut self, epoch: u64) {
         self.config.epoch = self.config.epoch.max(epoch);
     }
 }

@@ -206,16 +206,16 @@ impl Log {
 }
 
 static NO_MEMBERS: Members = Members {
-    voters: crate::base::collections::BTreeSet::new(),
-    learners: crate::base::collections::BTreeSet::new(),
+    voters: skep_base::collections::BTreeSet::new(),
+    learners: skep_base::collections::BTreeSet::new(),
 };
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use skep_base::id::NodeId;
 
     use super::*;
-    use crate::base::id::NodeId;
 
     /// A reference model that keeps all entries in a plain list.
     #[derive(Debug, Default)]

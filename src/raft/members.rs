@@ -4,12 +4,13 @@
 //! **Invariant:** a membership takes effect when its entry is appended, committed or not, and
 //! truncating the entry restores the previous one. At most one change is uncommitted.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+
 use super::io::{MEMBERS_MAX, MemberChange, Members, Output, Payload, ProposeError};
 use super::progress::{Progress, ReplicationMode};
 use super::{Raft, Role, quorum};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
 
 /// A learner may be promoted when it is at most this many entries behind.
 pub(super) const PROMOTION_LAG_MAX: u64 = 64;
@@ -44,7 +45,7 @@ impl Members {
 
     /// How many of these members are missing from `next`.
     #[must_use]
-    pub(crate) fn count_removed(&self, next: &Self) -> usize {
+    pub fn count_removed(&self, next: &Self) -> usize {
         self.all().into_iter().filter(|id| !next.contains(*id)).count()
     }
 

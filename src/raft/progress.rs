@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::base::time::{Span, Time};
+use skep_base::time::{Span, Time};
 
 /// Limit on in-flight appends per follower, in addition to the byte limit.
 pub(super) const IN_FLIGHT_MAX: usize = 256;

@@ -1,7 +1,7 @@
 //! Quorum arithmetic.
 
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
 
 /// The quorum size. It is 1 for zero voters, so an empty set never has a quorum.
 #[must_use]

@@ -4,13 +4,14 @@
 
 use std::collections::VecDeque;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Time;
+
 use super::check_quorum::Confirmation;
 use super::io::{Body, Output};
 use super::leader::Leader;
 use super::{Raft, Role, quorum};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Time;
 
 /// Limit on pending reads, on a leader and on a follower each. Further reads fail immediately.
 pub(crate) const READS_MAX: usize = 1_024;

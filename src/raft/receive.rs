@@ -1,9 +1,10 @@
 //! Checks the epoch and term of incoming messages, and dispatches them.
 
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+
 use super::io::{Body, Message, Output};
 use super::{Raft, Role, TERM_MAX};
-use crate::base::id::NodeId;
-use crate::base::time::Time;
 
 impl Raft {
     /// Handles a message from a member.

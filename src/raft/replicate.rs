@@ -1,11 +1,12 @@
 //! The leader's side of replication (paper 5.3, 5.4.2): sends entries and advances the commit
 //! index.
 
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+
 use super::io::{Body, MESSAGE_BYTES_MAX, Output};
 use super::progress::{Progress, ReplicationMode};
 use super::{Raft, Role, quorum};
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
 
 /// Bytes of a message that are not entries.
 const HEADER_BYTES: u64 = 1 << 10;

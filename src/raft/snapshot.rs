@@ -1,14 +1,15 @@
 //! Log compaction and snapshot transfer. The follower requests each chunk by offset.
 
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+
 use super::follower::FollowerState;
 use super::io::{Body, Members, Output, Snapshot, Ticket, Write};
 use super::leader::Leader;
 use super::progress::{Progress, ReplicationMode};
 use super::{INDEX_MAX, Raft, Role};
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::HardState;
 
 /// Maximum chunk size.
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;

@@ -1,15 +1,16 @@
-//! Election timeouts that adapt to slow links and disks ([`crate::logic::jitter`]).
+//! Election timeouts that adapt to slow links and disks ([`skep_base::jitter`]).
 //!
 //! Gaps between heartbeats, and between the responses to them, lengthen the election timeout, the
 //! refusal of other candidates and check-quorum. Slow syncs lengthen only the wait for votes, since
 //! heartbeats need no disk. Raft's safety depends on none of these timeouts.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::jitter::{Gaps, Margin};
+use skep_base::time::{Span, Time};
+
 use super::io::{Body, Message};
 use super::{Raft, Role, quorum};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::jitter::{Gaps, Margin};
 
 /// What a member has measured of its links and its disk.
 #[derive(Debug, Default)]
@@ -52,7 +53,7 @@ impl Raft {
     /// Whether a missing leader means an election and not a lost quorum: this member has received
     /// messages from a quorum within `span`, or waits for votes, which slow disks delay.
     #[must_use]
-    pub(crate) fn is_electing(&self, now: Time, span: Span) -> bool {
+    pub fn is_electing(&self, now: Time, span: Span) -> bool {
         let waits_for_votes = match self.role {
             Role::Candidate { .. } => true,
             Role::Follower => self.vote.is_some_and(|vote| vote != self.config.id),

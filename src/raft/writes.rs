@@ -11,9 +11,10 @@
 
 use std::collections::VecDeque;
 
+use skep_base::encoding::wire::HardState;
+use skep_base::time::{Span, Time};
+
 use super::io::Ticket;
-use crate::base::time::{Span, Time};
-use crate::model::encoding::wire::HardState;
 
 /// An in-flight write.
 #[derive(Debug)]

@@ -16,8 +16,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags};
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::pipe2;
-
-use crate::base::exec_protocol::{ATTACH_SOCKET, STARTED};
+use skep_base::exec_protocol::{ATTACH_SOCKET, STARTED};
 
 /// How long after the start the shim waits for an expected client.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -13,10 +13,10 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::Pid;
 use rustix::termios::{Winsize, tcsetwinsize};
+use skep_base::io_error::ignore_not_found;
+pub(super) use skep_base::shim_wire::PID_FILE;
 
 use super::Args;
-use crate::base::io_error::ignore_not_found;
-pub(super) use crate::base::shim_wire::PID_FILE;
 
 /// runc's JSON-lines log in the task's directory.
 pub(super) const RUNC_LOG: &str = "runc.log";

@@ -10,8 +10,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, MsgFlags, SockFlag, SockType, UnixAddr, accept4, bind, listen, recv,
     send, socket,
 };
-
-use crate::base::shim_wire::{PACKET_BYTES_MAX, Reply, Request, State};
+use skep_base::shim_wire::{PACKET_BYTES_MAX, Reply, Request, State};
 
 /// Maximum concurrent connections; further ones are closed. A daemon needs two.
 const CLIENTS_MAX: usize = 6;

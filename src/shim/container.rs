@@ -10,6 +10,9 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::Pid;
+use skep_base::shim_wire::{
+    Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, OUTPUT_FIFOS, Phase, Reply, Request, State, Text,
+};
 
 use super::api_relay::{ApiRelay, Ready};
 use super::attachment::Attachment;
@@ -19,9 +22,6 @@ use super::lease::{Lease, LeaseAction};
 use super::log::{Log, Stream, StreamState};
 use super::reap::{self, ChildExit};
 use super::{Args, SetupError, context, record};
-use crate::base::shim_wire::{
-    Exit, KIND_RESIZE, KIND_SIGNAL, KIND_START, OUTPUT_FIFOS, Phase, Reply, Request, State, Text,
-};
 
 /// Retry interval for writing the exit record.
 const RECORD_RETRY_MS: u16 = 5_000;

@@ -22,10 +22,10 @@ use nix::sys::signal::{Signal, killpg};
 use nix::sys::signalfd::SignalFd;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use nix::unistd::Pid;
+use skep_base::exec_protocol::{DETACH, FAILED, PROCESS_FILE, STARTED};
 
 use super::reap::{self, ChildExit};
 use super::{KeyValueArgs, SetupError, child, context, parse_value};
-use crate::base::exec_protocol::{DETACH, FAILED, PROCESS_FILE, STARTED};
 
 /// Delay between SIGHUP and SIGKILL.
 const HANGUP_GRACE: Duration = Duration::from_secs(10);

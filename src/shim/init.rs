@@ -10,10 +10,10 @@ use std::process::{Command, ExitCode};
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::Pid;
+use skep_base::exec_protocol::{FLAG_ATTACH, FLAG_AWAIT, FLAG_EXIT, FLAG_START};
 
 use super::container::errno;
 use super::{attach, reap};
-use crate::base::exec_protocol::{FLAG_ATTACH, FLAG_AWAIT, FLAG_EXIT, FLAG_START};
 
 /// The shell's exit codes for "not found" and "not executable".
 const NOT_FOUND: u8 = 127;

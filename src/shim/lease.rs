@@ -21,9 +21,9 @@ use std::time::Duration;
 
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use skep_base::shim_wire::{LEASE_BYTES, LEASE_ENDLESS, decode_lease};
 
 use super::{SetupError, context};
-use crate::base::shim_wire::{LEASE_BYTES, LEASE_ENDLESS, decode_lease};
 
 /// Retries for a read that races with a write, which takes nanoseconds.
 const READ_ATTEMPTS_MAX: usize = 1_000;

@@ -13,6 +13,13 @@
 //!   reaches another process.
 //! - After the container exits, the shim stays until the exit record is durable.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+#![allow(unsafe_code, reason = "fork, exec, wait and raw file descriptors")]
+
 use std::ffi::{OsStr, OsString};
 use std::io::Write;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -26,9 +33,8 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-
-use crate::base::api_access::ApiAccess;
-use crate::base::id::TaskId;
+use skep_base::api_access::ApiAccess;
+use skep_base::id::TaskId;
 
 mod api_relay;
 mod attach;

@@ -10,7 +10,7 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
-use crate::base::time::Wall;
+use skep_base::time::Wall;
 
 /// A line longer than this is cut into several entries, as Docker does; also the read size.
 const LINE_BYTES_MAX: usize = 16 * 1024;

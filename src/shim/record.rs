@@ -4,7 +4,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use crate::base::shim_wire::RECORD_BYTES;
+use skep_base::shim_wire::RECORD_BYTES;
 
 /// Writes `record` atomically and durably.
 pub(super) fn save(path: &Path, record: &[u8; RECORD_BYTES]) -> io::Result<()> {

@@ -5,14 +5,16 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, 
 /// After a piece that does not shrink, this much is not tried: photos would only waste time.
 const SKIPPED_BYTES: usize = 256 << 10;
 
-pub(crate) struct Compressor {
+pub struct Compressor {
     deflate: Compress,
     bytes_to_skip: usize,
 }
 
+impl_debug!(Compressor);
+
 impl Compressor {
     /// Level 1 is the quickest, but has fixed codes, and so finds only repetitions.
-    pub(crate) fn new(level: u32) -> Self {
+    pub fn new(level: u32) -> Self {
         Self { deflate: Compress::new(Compression::new(level), false), bytes_to_skip: 0 }
     }
 

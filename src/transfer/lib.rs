@@ -19,13 +19,23 @@
 //! Memory does not depend on the size or the number of files, except for about 30 bytes for each
 //! file that has several hard links.
 
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O and may use clocks, threads and randomness"
+)]
+#![allow(unsafe_code, reason = "system calls that nix does not wrap")]
+
+#[macro_use]
+extern crate skep_base;
+
 mod compress;
 mod content;
 mod metadata;
 mod protocol;
 mod receive;
-pub(crate) mod replica;
-pub(crate) mod rounds;
+pub mod replica;
+pub mod rounds;
 mod send;
 mod space;
 #[cfg(test)]
@@ -34,20 +44,21 @@ mod walk;
 
 use std::io;
 
-pub(crate) use self::compress::Compressor;
-pub(crate) use self::protocol::{
+use skep_model::standby::FailureKind;
+use skep_os::disk::is_full;
+
+pub use self::compress::Compressor;
+pub use self::protocol::{
     Channel, FrameReader, Message, Offer, Operation, Request, WITH_ROUNDS, round_features,
     with_features, write_frame,
 };
-pub(crate) use self::receive::receive;
-pub(crate) use self::send::send;
-pub(crate) use self::space::{Space, Usage};
-use crate::host::disk::is_full;
-use crate::model::standby::FailureKind;
+pub use self::receive::receive;
+pub use self::send::send;
+pub use self::space::{Space, Usage};
 
 /// Why a pass failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PassError {
+pub enum PassError {
     /// The stream ended or failed.
     #[error("the connection was lost: {0}")]
     Connection(io::Error),
@@ -64,7 +75,7 @@ pub(crate) enum PassError {
 
 impl PassError {
     /// The other side violated the protocol.
-    pub(crate) fn protocol(what: &str) -> Self {
+    pub fn protocol(what: &str) -> Self {
         Self::Failed(format!("the other node sent {what}"))
     }
 
@@ -78,7 +89,7 @@ impl PassError {
     }
 
     /// A failure of this node's disk.
-    pub(crate) const fn of_disk(is_full: bool, text: String) -> Self {
+    pub const fn of_disk(is_full: bool, text: String) -> Self {
         if is_full { Self::FailedWith(FailureKind::OutOfSpace, text) } else { Self::Failed(text) }
     }
 }

@@ -10,16 +10,16 @@ use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::FileType;
 use serde::{Deserialize, Serialize};
+use skep_archive::metadata::{self, Fidelity, Xattrs, is_volume_xattr};
+use skep_archive::origin::is_origin;
 
 use super::protocol::FileKind;
-use crate::archive::metadata::{self, Fidelity, Xattrs, is_volume_xattr};
-use crate::archive::origin::is_origin;
 
 /// The most bytes of extended attributes on one file. More fail the pass.
 const XATTR_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Metadata {
+pub struct Metadata {
     owner: (u32, u32),
     /// `None` for a symbolic link.
     mode: Option<u32>,

@@ -13,12 +13,15 @@
 //! The entries of a directory follow it in ascending order, up to its `Leave`. `Hole` and `Chunk`
 //! messages follow a regular file until they cover its size. The source responds to each `Differs`,
 //! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
-//! The name of a [`FailureKind`](crate::model::standby::FailureKind) follows `Failed`. Older releases
+//! The name of a [`FailureKind`](skep_model::standby::FailureKind) follows `Failed`. Older releases
 //! neither send nor read it.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use serde::{Deserialize, Serialize};
+use skep_model::restore_point::Point;
+use skep_model::service::Labels;
+use skep_model::standby::{NodeRequest, Round};
 
 use super::content::Hash;
 use super::metadata::Metadata;
@@ -27,9 +30,6 @@ use super::rounds::Change;
 use super::rounds::exchange::RoundMessage;
 use super::space::Usage;
 use super::{Compressor, PassError};
-use crate::model::restore_point::Point;
-use crate::model::service::Labels;
-use crate::model::standby::{NodeRequest, Round};
 
 /// A longer frame ends the transfer.
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -48,14 +48,14 @@ const FILE_WORK_BYTES: u64 = 8 << 10;
 
 /// Follows `Request`, `Offer` and `Accept` if their senders, and those before, agree to use rounds.
 /// An older release ignores it.
-pub(crate) const WITH_ROUNDS: &[u8] = &[1];
+pub const WITH_ROUNDS: &[u8] = &[1];
 
 /// Follow a request to send or receive a round whose `is_compact` is set, or also its `has_slices`.
 const WITH_COMPRESSION: &[u8] = &[1, 1];
 const WITH_SLICES: &[u8] = &[1, 1, 1];
 
 /// The bytes that follow a request for this round.
-pub(crate) const fn round_features(round: &Round) -> &'static [u8] {
+pub const fn round_features(round: &Round) -> &'static [u8] {
     match round {
         Round { has_slices: true, .. } => WITH_SLICES,
         Round { is_compact: true, .. } => WITH_COMPRESSION,
@@ -64,7 +64,7 @@ pub(crate) const fn round_features(round: &Round) -> &'static [u8] {
 }
 
 /// A received round, with the flags from the bytes that have followed its request.
-pub(crate) fn with_features(round: Round, features: &[u8]) -> Round {
+pub fn with_features(round: Round, features: &[u8]) -> Round {
     Round {
         is_compact: features.starts_with(WITH_COMPRESSION),
         has_slices: features.starts_with(WITH_SLICES),
@@ -74,15 +74,15 @@ pub(crate) fn with_features(round: Round, features: &[u8]) -> Round {
 
 /// What a manager asks of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Request {
+pub struct Request {
     /// Identifies the move. Later moves have higher IDs.
-    pub(crate) id: u64,
-    pub(crate) volume: String,
-    pub(crate) operation: Operation,
+    pub id: u64,
+    pub volume: String,
+    pub operation: Operation,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Operation {
+pub enum Operation {
     Send { is_final: bool },
     Receive { is_final: bool },
     Publish,
@@ -92,19 +92,19 @@ pub(crate) enum Operation {
 
 /// The volume that the source is about to send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Offer {
-    pub(crate) labels: Labels,
-    pub(crate) created_us: u64,
-    pub(crate) usage: Usage,
+pub struct Offer {
+    pub labels: Labels,
+    pub created_us: u64,
+    pub usage: Usage,
     /// Set from the final pass on. It stays the same until a container uses the volume again.
-    pub(crate) freeze_token: Option<u64>,
+    pub freeze_token: Option<u64>,
 }
 
 /// Identifies a file with several names on the source: its device and inode numbers.
 pub(super) type LinkKey = (u64, u64);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum FileKind {
+pub enum FileKind {
     Directory,
     Regular { size: u64 },
     Symlink { target: Vec<u8> },
@@ -115,7 +115,7 @@ pub(crate) enum FileKind {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Message {
+pub enum Message {
     Request(Request),
     /// The request succeeded.
     Done,
@@ -172,7 +172,7 @@ pub(crate) enum Message {
 }
 
 /// Writes a message and the bytes that follow it.
-pub(crate) fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::Result<()> {
+pub fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::Result<()> {
     let encoded = postcard::to_stdvec(message).map_err(io::Error::other)?;
     let length = u32::try_from(encoded.len() + data.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
@@ -181,20 +181,22 @@ pub(crate) fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -
 }
 
 /// Reads frames from a stream.
-pub(crate) struct FrameReader<'a> {
+pub struct FrameReader<'a> {
     input: BufReader<&'a mut dyn Read>,
     frame: Vec<u8>,
     /// Where the bytes after the last message start.
     data_start: usize,
 }
 
+impl_debug!(FrameReader<'_> { .. });
+
 impl<'a> FrameReader<'a> {
-    pub(crate) fn new(input: &'a mut dyn Read) -> Self {
+    pub fn new(input: &'a mut dyn Read) -> Self {
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
         Self { input, frame: Vec::new(), data_start: 0 }
     }
 
-    pub(crate) fn read(&mut self) -> Result<Message, PassError> {
+    pub fn read(&mut self) -> Result<Message, PassError> {
         let mut length = [0; 4];
         self.input.read_exact(&mut length).map_err(PassError::Connection)?;
         let length = usize::try_from(u32::from_le_bytes(length)).unwrap_or(usize::MAX);
@@ -210,37 +212,39 @@ impl<'a> FrameReader<'a> {
     }
 
     /// The bytes that followed the last message.
-    pub(crate) fn data(&self) -> &[u8] {
+    pub fn data(&self) -> &[u8] {
         self.frame.get(self.data_start..).unwrap_or_default()
     }
 
     /// Whether the next read has to wait for the stream.
-    pub(crate) fn is_drained(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.input.buffer().is_empty()
     }
 }
 
 /// Both directions of a stream. Buffers output until it has to wait for input.
-pub(crate) struct Channel<'a> {
+pub struct Channel<'a> {
     reader: FrameReader<'a>,
     output: BufWriter<&'a mut dyn Write>,
     /// The work behind the messages in the buffer.
     unflushed_work: u64,
     /// Set if the other node and the leader can read [`RoundMessage::CompressedBlock`].
-    pub(crate) compressor: Option<Compressor>,
+    pub compressor: Option<Compressor>,
 }
 
+impl_debug!(Channel<'_> { .. });
+
 impl<'a> Channel<'a> {
-    pub(crate) fn new(input: &'a mut dyn Read, output: &'a mut dyn Write) -> Self {
+    pub fn new(input: &'a mut dyn Read, output: &'a mut dyn Write) -> Self {
         let output = BufWriter::with_capacity(BUFFER_BYTES, output);
         Self { reader: FrameReader::new(input), output, unflushed_work: 0, compressor: None }
     }
 
-    pub(crate) fn send(&mut self, message: &Message) -> Result<(), PassError> {
+    pub fn send(&mut self, message: &Message) -> Result<(), PassError> {
         self.send_data(message, &[])
     }
 
-    pub(crate) fn send_data(&mut self, message: &Message, data: &[u8]) -> Result<(), PassError> {
+    pub fn send_data(&mut self, message: &Message, data: &[u8]) -> Result<(), PassError> {
         write_frame(&mut self.output, message, data).map_err(PassError::Connection)
     }
 
@@ -251,13 +255,13 @@ impl<'a> Channel<'a> {
         if self.unflushed_work >= FLUSH_WORK_BYTES { self.flush() } else { Ok(()) }
     }
 
-    pub(crate) fn flush(&mut self) -> Result<(), PassError> {
+    pub fn flush(&mut self) -> Result<(), PassError> {
         self.unflushed_work = 0;
         self.output.flush().map_err(PassError::Connection)
     }
 
     /// The next message. The other side's `Busy` and `Failed` become errors.
-    pub(crate) fn receive(&mut self) -> Result<Message, PassError> {
+    pub fn receive(&mut self) -> Result<Message, PassError> {
         if self.reader.is_drained() {
             self.flush()?;
         }
@@ -268,7 +272,7 @@ impl<'a> Channel<'a> {
         }
     }
 
-    pub(crate) fn expect(&mut self, message: &Message) -> Result<(), PassError> {
+    pub fn expect(&mut self, message: &Message) -> Result<(), PassError> {
         if self.receive()? == *message {
             Ok(())
         } else {
@@ -277,7 +281,7 @@ impl<'a> Channel<'a> {
     }
 
     /// The bytes that followed the last message.
-    pub(crate) fn data(&self) -> &[u8] {
+    pub fn data(&self) -> &[u8] {
         self.reader.data()
     }
 }

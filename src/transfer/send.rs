@@ -6,6 +6,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 
+use skep_archive::descriptor_path;
+use skep_base::collections::BTreeSet;
+
 use super::PassError;
 use super::content::{
     BLOCK_BYTES, CHUNK_BYTES_MAX, ChunkBuffer, Hash, block_hashes, chunk_hash, next_extent,
@@ -13,8 +16,6 @@ use super::content::{
 use super::metadata::{Metadata, kind_of};
 use super::protocol::{Channel, LinkKey, Message, WINDOW_CHUNKS_MAX};
 use super::walk::{Step, Walk};
-use crate::archive::descriptor_path;
-use crate::base::collections::BTreeSet;
 
 /// The most content that is hashed ahead of the responses. The sender waits at this limit.
 const WINDOW_BYTES_MAX: u64 = 4 << 20;
@@ -23,7 +24,7 @@ const WINDOW_BYTES_MAX: u64 = 4 << 20;
 const PROGRESS_STEP_BYTES: u64 = 256 << 10;
 
 /// Sends the tree at `root`, and returns once the receiver needs nothing more.
-pub(crate) fn send(root: &File, channel: &mut Channel<'_>) -> Result<(), PassError> {
+pub fn send(root: &File, channel: &mut Channel<'_>) -> Result<(), PassError> {
     let mut sender = Sender {
         channel,
         walk: Walk::default(),

@@ -4,25 +4,25 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 
 use serde::{Deserialize, Serialize};
+use skep_base::units::human_size;
 
 use super::PassError;
 use super::walk::{Step, Walk};
-use crate::base::units::human_size;
 
 /// The most bytes written between two checks, since other processes use the disk too.
 const UNCHECKED_BYTES_MAX: u64 = 4 << 20;
 
 /// The size of a tree, without its holes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// The content of its regular files.
-    pub(crate) content_bytes: u64,
+    pub content_bytes: u64,
     /// The disk space that it takes.
-    pub(crate) disk_bytes: u64,
+    pub disk_bytes: u64,
 }
 
 impl Usage {
-    pub(crate) fn measure(root: &File) -> Result<Self, PassError> {
+    pub fn measure(root: &File) -> Result<Self, PassError> {
         if let Some(stat) = root.metadata().ok().filter(|it| it.is_file()) {
             let disk_bytes = stat.blocks().saturating_mul(512);
             return Ok(Self { content_bytes: stat.len().min(disk_bytes), disk_bytes });
@@ -48,7 +48,7 @@ impl Usage {
 
 /// Refuses writes that would use the reserved disk space.
 #[derive(Debug)]
-pub(crate) struct Space<'a> {
+pub struct Space<'a> {
     /// Any file on the disk.
     disk: &'a File,
     reserve: u64,
@@ -60,7 +60,7 @@ pub(crate) struct Space<'a> {
 
 impl<'a> Space<'a> {
     /// Fails if the copy, of which `staged` exists already, cannot grow to `total` bytes.
-    pub(crate) fn check(
+    pub fn check(
         disk: &'a File,
         staged: Option<&File>,
         total: u64,
@@ -75,12 +75,12 @@ impl<'a> Space<'a> {
         Ok(space)
     }
 
-    pub(crate) const fn unsized_copy(disk: &'a File, reserve: u64) -> Self {
+    pub const fn unsized_copy(disk: &'a File, reserve: u64) -> Self {
         Self { disk, reserve, total: 0, allowance: 0 }
     }
 
     /// Call this before writing `bytes`.
-    pub(crate) fn take(&mut self, bytes: u64) -> Result<(), PassError> {
+    pub fn take(&mut self, bytes: u64) -> Result<(), PassError> {
         self.allowance = match self.allowance.checked_sub(bytes) {
             Some(rest) => rest,
             None => self.spare_after(bytes)?.min(UNCHECKED_BYTES_MAX),

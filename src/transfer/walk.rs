@@ -5,8 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 
+use skep_archive::{descriptor_path, open_child_on_same_mount};
+
 use super::PassError;
-use crate::archive::{descriptor_path, open_child_on_same_mount};
 
 /// The most nested directories, each of which holds a descriptor. A deeper tree fails the pass.
 const DEPTH_MAX: usize = 2_048;

@@ -2,26 +2,26 @@
 
 use std::time::{Duration, Instant};
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::{ClusterId, NetworkId, NodeId, ServiceId};
-use skep::base::rng::Rng;
-use skep::base::time::{Now, Span, Time, Wall};
-use skep::logic::manager::Manager;
-use skep::logic::manager::io::{Config, Input, Output};
-use skep::logic::orchestrator::{ServiceState, Transaction, reconcile};
-use skep::logic::raft::io::{Members, Recovered, Snapshot, Timing};
-use skep::logic::scheduler::NodeTable;
-use skep::logic::store::{INTERNAL_REQUEST, Store};
-use skep::model::encoding::wire::HardState;
-use skep::model::entry::{Change, Entry};
-use skep::model::name::Name;
-use skep::model::network::{GWBRIDGE, Network, Subnet};
-use skep::model::node::{Node, NodeDescription, NodeSpec, NodeState};
-use skep::model::object::{Meta, Object};
-use skep::model::service::{
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{ClusterId, NetworkId, NodeId, ServiceId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::{Config, Input, Output};
+use skep_logic::orchestrator::{ServiceState, Transaction, reconcile};
+use skep_logic::scheduler::NodeTable;
+use skep_logic::store::{INTERNAL_REQUEST, Store};
+use skep_model::entry::{Change, Entry};
+use skep_model::name::Name;
+use skep_model::network::{GWBRIDGE, Network, Subnet};
+use skep_model::node::{Node, NodeDescription, NodeSpec, NodeState};
+use skep_model::object::{Meta, Object};
+use skep_model::service::{
     ContainerSpec, EndpointSpec, Labels, Mode, Placement, Resources, RestartPolicy, Service,
     ServiceSpec, TaskSpec,
 };
+use skep_raft::io::{Members, Recovered, Snapshot, Timing};
 
 const NODES: u128 = 1_000;
 const TASKS: u64 = 10_000;
@@ -56,7 +56,7 @@ impl Harness {
                     hostname: format!("node{id}"),
                     nano_cpus: 4_000_000_000,
                     memory_bytes: 8 << 30,
-                    feature_level: Some(skep::model::cluster::FEATURE_LEVEL),
+                    feature_level: Some(skep_base::encoding::FEATURE_LEVEL),
                     ..NodeDescription::default()
                 },
                 address: "10.0.0.1".to_owned(),

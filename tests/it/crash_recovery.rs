@@ -3,8 +3,8 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use skep::base::collections::BTreeMap;
-use skep::base::rng::Rng;
+use skep_base::collections::BTreeMap;
+use skep_base::rng::Rng;
 
 use crate::budgets::{rounds, sample, time_budget};
 use crate::node::{Node, WAIT_TIMEOUT, run_checked};
@@ -56,7 +56,7 @@ fn descriptors(node: &Node) -> BTreeMap<String, usize> {
 }
 
 fn cgroups(node: &Node) -> Vec<String> {
-    let name = format!("skep-{}", skep::host::net::Names::new(&node.data_root()).tag);
+    let name = format!("skep-{}", skep_host::net::Names::new(&node.data_root()).tag);
     let root = std::path::PathBuf::from("/sys/fs/cgroup");
     let hierarchies = std::fs::read_dir(&root).expect("cgroups").flatten().map(|it| it.path());
     let mut dirs: Vec<_> = hierarchies
@@ -220,7 +220,7 @@ fn fail_points_are_survived() {
     let mut unreached = Vec::new();
     let only = std::env::var("POINT").ok();
     let step = if only.is_some() { 1 } else { 7 };
-    for point in sample(step, skep::host::os::failpoint::Point::ALL) {
+    for point in sample(step, skep_os::failpoint::Point::ALL) {
         if only.as_ref().is_some_and(|only| only != point.name()) {
             continue;
         }

@@ -92,7 +92,7 @@ fn tasks_follow_the_name_servers_of_the_node() {
     let custom = host.create("custom", &["--dns", "192.0.2.99", "--dns-search", "own"]);
     let edited = host.create("edited", &[]);
     fs::write(edited.join("resolv.conf"), "nameserver 192.0.2.77\n").unwrap();
-    let gateway = skep::host::net::Names::new(&host.node.data_root()).gateway;
+    let gateway = skep_host::net::Names::new(&host.node.data_root()).gateway;
     host.wait_for(&plain, "nameserver 8.8.8.8\nnameserver 8.8.4.4\n");
 
     // DHCP responds after the tasks have started.

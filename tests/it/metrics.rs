@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::sched::{CloneFlags, setns};
-use skep::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 use crate::cluster::{Cluster, address};
 use crate::node::{Node, WAIT_TIMEOUT};

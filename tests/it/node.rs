@@ -481,7 +481,7 @@ pub(crate) fn kill_leftovers(dir: &Path) -> Vec<String> {
 /// Kills the node's containers, whose command lines do not mention `dir`, and removes their
 /// cgroups, as a power loss would.
 fn remove_cgroups(dir: &Path, leftovers: &mut Vec<String>) {
-    let name = format!("skep-{}", skep::host::net::Names::new(&dir.join("data")).tag);
+    let name = format!("skep-{}", skep_host::net::Names::new(&dir.join("data")).tag);
     let roots =
         fs::read_dir("/sys/fs/cgroup").expect("cgroups").flatten().map(|entry| entry.path());
     for root in roots.chain([PathBuf::from("/sys/fs/cgroup")]) {

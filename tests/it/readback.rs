@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
 use serde_json::{Value, json};
-use skep::base::rng::Rng;
+use skep_base::rng::Rng;
 
 use crate::client::Docker;
 use crate::node::Node;

@@ -10,8 +10,8 @@ use std::sync::Once;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
-use skep::host::install::stored_level;
-use skep::model::cluster::FEATURE_LEVEL;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_host::install::stored_level;
 
 use crate::backup::with_passphrase;
 use crate::cluster::Cluster;

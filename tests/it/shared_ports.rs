@@ -95,7 +95,7 @@ fn port_53_is_published_beside_stub_resolvers() {
     let info = node.skep(&["info"]);
     assert!(!format!("{info:?}").contains("not published"), "{info:?}");
 
-    let resolver = skep::host::net::Names::new(&node.data_root()).gateway.to_string();
+    let resolver = skep_host::net::Names::new(&node.data_root()).gateway.to_string();
     let attachments = task["NetworksAttachments"].as_array().unwrap();
     let front = attachments.iter().find(|it| it["Network"]["Spec"]["Name"] == "front").unwrap();
     let address = front["Addresses"][0].as_str().unwrap().split('/').next().unwrap();

@@ -85,7 +85,7 @@ pub(crate) fn push(node: &Node, name: &str, root: &Path, configuration: &[&str])
 pub(crate) fn noise_archive(node: &Node, name: &str, seed: u64, bytes: usize) -> String {
     let root = node.dir.join("busybox-root");
     std::fs::create_dir_all(&root).expect("rootfs");
-    let mut rng = skep::base::rng::Rng::new(seed);
+    let mut rng = skep_base::rng::Rng::new(seed);
     let noise: Vec<u8> = (0..=bytes / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
     std::fs::write(root.join("noise"), noise).expect("noise");
     let archive = node.dir.join("noise.tar");

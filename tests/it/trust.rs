@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use skep::host::peers::{self, DialError, Endpoint, ExpectedPeer};
-use skep::host::pki::{Credentials, Trust};
-use skep::model::protocol::peer::{Call, Refusal};
+use skep_host::peers::{self, DialError, Endpoint, ExpectedPeer};
+use skep_host::pki::{Credentials, Trust};
+use skep_model::protocol::peer::{Call, Refusal};
 
 use super::cluster::{Cluster, address};
 use super::node::Node;

@@ -24,16 +24,16 @@ use std::sync::Arc;
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
-use skep::base::id::{ClusterId, NodeId};
-use skep::base::time::Wall;
-use skep::host::disk::{LogKey, Wal};
-use skep::host::images::{ImageStore, Limits, RegistryConfig, host_platform};
-use skep::host::peers::{Clocks, Endpoint, ExpectedPeer, Listener};
-use skep::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
-use skep::model::encoding::wire::{Entry, LogRecord};
-use skep::model::node::Role;
-use skep::model::protocol::peer::Call;
-use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_base::encoding::wire::{Entry, LogRecord};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
+use skep_host::images::{ImageStore, Limits, RegistryConfig, host_platform};
+use skep_host::peers::{Clocks, Endpoint, ExpectedPeer, Listener};
+use skep_host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
+use skep_model::node::Role;
+use skep_model::protocol::peer::Call;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_os::disk::{LogKey, Wal};
 
 /// After 2038.
 const NOW: Wall = Wall(70 * 365 * 86_400_000_000);

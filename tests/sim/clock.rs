@@ -1,8 +1,8 @@
 //! A simulated host's clocks. The monotonic clock never jumps but drifts by up to 1%. The wall
 //! clock can jump, even to 1970.
 
-use skep::base::rng::Rng;
-use skep::base::time::{Now, Span, Time, Wall};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time, Wall};
 
 /// True wall time at the start of a run.
 pub(crate) const WALL_START: u64 = 1_700_000_000_000_000;

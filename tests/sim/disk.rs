@@ -6,11 +6,11 @@
 
 use std::collections::VecDeque;
 
-use skep::base::id::NodeId;
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::raft::io::{Entry, Payload, Recovered, Snapshot, Ticket, Write};
-use skep::model::encoding::wire::HardState;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::NodeId;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_raft::io::{Entry, Payload, Recovered, Snapshot, Ticket, Write};
 
 /// A queued disk operation.
 #[derive(Clone, Debug)]

@@ -1,10 +1,10 @@
 //! Fault plans. A plan depends only on the seed, so faults can be omitted without changing the
 //! rest.
 
-use skep::base::collections::BTreeMap;
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time, Wall};
-use skep::logic::raft::io::Body;
+use skep_base::collections::BTreeMap;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time, Wall};
+use skep_raft::io::Body;
 
 use crate::clock::DRIFT_PPM_MAX;
 use crate::net::{LinkQuality, Partition};

@@ -15,7 +15,7 @@
     reason = "test code: a panic fails the test, and seeds come from the environment"
 )]
 
-extern crate skep_core as skep;
+extern crate skep_base as skep;
 
 mod clock;
 mod disk;

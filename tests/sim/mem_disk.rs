@@ -9,9 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use skep::base::collections::BTreeMap;
-use skep::base::rng::Rng;
-use skep::host::disk::Disk;
+use skep_base::collections::BTreeMap;
+use skep_base::rng::Rng;
+use skep_os::disk::Disk;
 
 /// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;

@@ -2,8 +2,8 @@
 //!
 //! A partition is a set of blocked directed links. Several can be active at once.
 
-use skep::base::rng::Rng;
-use skep::base::time::Span;
+use skep_base::rng::Rng;
+use skep_base::time::Span;
 
 /// Maximum number of hosts in a run.
 pub(crate) const HOSTS_MAX: usize = 32;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use skep::base::time::Time;
+use skep_base::time::Time;
 
 struct Queued<E> {
     at: Time,

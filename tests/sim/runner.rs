@@ -6,8 +6,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skep::base::collections::BTreeSet;
-use skep::base::time::Span;
+use skep_base::collections::BTreeSet;
+use skep_base::time::Span;
 
 use crate::faults::{Counts, count};
 use crate::{known_failures, trace};

@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use skep::base::time::Time;
-use skep::logic::raft::io::Body;
+use skep_base::time::Time;
+use skep_raft::io::Body;
 
 /// Number of most recent lines kept, unless `TRACE_LINES` asks for more.
 const LINES_MAX: usize = 20_000;

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use argh::{ArgsInfo, FromArgs};
-use skep::cli::args::argv;
-use skep::cli::args::argv::EarlyExit;
-use skep::cli::args::{self, Skep};
-use skep::cli::parse::words;
-use skep::daemon::options::Options;
+use skep_cli::args::argv;
+use skep_cli::args::argv::EarlyExit;
+use skep_cli::args::{self, Skep};
+use skep_cli::parse::words;
+use skep_daemon::options::Options;
 
 use super::{Tree, real_tree};
 

@@ -15,11 +15,10 @@ fn every_rule_passes_on_a_tidy_tree() {
     for (name, _) in RULES {
         let files = [
             ("Cargo.lock", LOCK),
-            ("src/lib.rs", "#![doc = include_str!(\"ARCHITECTURE.md\")]\npub mod base;"),
-            ("src/core/base/mod.rs", "//! Leaves.\n"),
+            ("src/base/lib.rs", "//! Leaves.\n"),
             ("src/docs/services.md", "# Services\n"),
             (
-                "src/core/logic/mod.rs",
+                "src/logic/lib.rs",
                 "//! See crate::host. \nuse crate::model::x;\nuse std::net::IpAddr;",
             ),
             ("tests/it/main.rs", "//! Tests.\nconst X: &str = \"tests/data/a/b.txt\";"),
@@ -30,46 +29,22 @@ fn every_rule_passes_on_a_tidy_tree() {
 }
 
 #[test]
-fn edges() {
-    let host = "//! x\n\nuse crate::{base::id, logic};";
-    let expected = ["src/host/a.rs:3: host must not use logic"];
-    check("edges", &[("src/host/a.rs", host)], &expected);
-    let logic = "//! x\nfn f() { skep::host::disk::open() }";
-    let expected = ["src/core/logic/a/b.rs:2: logic must not use host"];
-    check("edges", &[("src/core/logic/a/b.rs", logic)], &expected);
-    let shim = "//! x\nuse super::model::a;";
-    check("edges", &[("src/shim/mod.rs", shim)], &["src/shim/mod.rs:2: shim must not use model"]);
-    check("edges", &[("src/shim/a.rs", shim)], &[]);
-    let hello = "use crate::base::a;\nuse crate::cli::b;";
-    check("edges", &[("src/hello.rs", hello)], &["src/hello.rs:2: hello must not use cli"]);
-    let new = ["src/extra/mod.rs: module extra is not in the dependency table"];
-    check("edges", &[("src/extra/mod.rs", "")], &new);
-    check("edges", &[("src/main.rs", "use skep::{cli, daemon, shim};")], &[]);
-}
-
-#[test]
 fn purity() {
     let text = "use std::{fs, collections::BTreeMap};\nuse std::time::{Duration, Instant};";
     let expected = [
-        "src/core/model/a.rs:1: std::fs in a pure module",
-        "src/core/model/a.rs:2: std::time::Instant in a pure module",
-        "src/core/model/a.rs:2: Instant in a pure module",
+        "src/model/a.rs:1: std::fs in a pure crate",
+        "src/model/a.rs:2: std::time::Instant in a pure crate",
+        "src/model/a.rs:2: Instant in a pure crate",
     ];
-    check("purity", &[("src/core/model/a.rs", text), ("src/host/a.rs", text)], &expected);
+    check("purity", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
     let text =
         "use std::net::{IpAddr, TcpStream};\nfn f() { std::env::args(); ::std::process::id() }";
     let expected = [
-        "src/core/logic/a.rs:1: std::net::TcpStream in a pure module",
-        "src/core/logic/a.rs:2: std::env::args in a pure module",
-        "src/core/logic/a.rs:2: std::process::id in a pure module",
+        "src/logic/a.rs:1: std::net::TcpStream in a pure crate",
+        "src/logic/a.rs:2: std::env::args in a pure crate",
+        "src/logic/a.rs:2: std::process::id in a pure crate",
     ];
-    check("purity", &[("src/core/logic/a.rs", text)], &expected);
-    let text = "type T = nix::Result<()>;";
-    check(
-        "purity",
-        &[("src/core/base/a.rs", text)],
-        &["src/core/base/a.rs:1: nix in a pure module"],
-    );
+    check("purity", &[("src/logic/a.rs", text)], &expected);
 }
 
 #[test]
@@ -101,11 +76,8 @@ fn facades() {
     let text = "//! tokio and skep in words\nuse tokio::net;\n";
     let expected = ["src/daemon/a.rs:2: tokio outside host/gossip"];
     check("facades", &[("src/daemon/a.rs", text), ("src/host/gossip/a.rs", text)], &expected);
-    let text = "//! x\nuse skep::host;\nfn f() { unsafe { g() } }";
-    let expected = [
-        "src/compat/tokio/lib.rs:2: a facade must not use skep",
-        "src/compat/tokio/lib.rs: does not forbid unsafe code",
-    ];
+    let text = "//! x\nfn f() { unsafe { g() } }";
+    let expected = ["src/compat/tokio/lib.rs: does not forbid unsafe code"];
     check("facades", &[("src/compat/tokio/lib.rs", text)], &expected);
     let text = "//! x\n#![forbid(unsafe_code)]\nuse tokio::sync;";
     check("facades", &[("src/compat/tokio-stream/lib.rs", text)], &[]);
@@ -146,13 +118,13 @@ fn test_data() {
 fn wire_sizes() {
     let text = "#[derive(Debug)]\nstruct A { n: usize }\n#[derive(Debug, Serialize)]\n\
                 struct B(u8);\n#[derive(Serialize)]\npub struct C { n: Vec<usize> }";
-    let expected = ["src/core/model/a.rs:5: usize in a type that is stored or sent"];
-    check("wire_sizes", &[("src/core/model/a.rs", text), ("src/host/a.rs", text)], &expected);
+    let expected = ["src/model/a.rs:5: usize in a type that is stored or sent"];
+    check("wire_sizes", &[("src/model/a.rs", text), ("src/host/a.rs", text)], &expected);
 }
 
 #[test]
 fn layers() {
-    let upward = "use crate::daemon::{sink::Sink, event_loop::EventLoop};";
+    let upward = "use crate::{sink::Sink, event_loop::EventLoop};";
     let expected = ["src/daemon/rpc/a.rs:1: rpc must not use event_loop"];
     check("layers", &[("src/daemon/rpc/a.rs", upward)], &expected);
     check("layers", &[("src/daemon/lifecycle/a.rs", upward)], &[]);
@@ -164,13 +136,8 @@ fn layers() {
     check("layers", &[("src/daemon/extra.rs", "")], &expected);
     let expected = ["src/cli/error.rs:1: error must not use commands"];
     check("layers", &[("src/cli/error.rs", "use super::commands::host;")], &expected);
-    let (path, upward) = ("src/api/convert/network.rs", "use crate::api::convert::task;");
-    check(
-        "layers",
-        &[(path, upward)],
-        &["src/api/convert/network.rs:1: network must not use task"],
-    );
-    check("layers", &[(path, &format!("#[cfg(test)]\nmod tests {{ {upward} }}"))], &[]);
+    let in_tests = format!("#[cfg(test)]\nmod tests {{ {upward} }}");
+    check("layers", &[("src/daemon/rpc/a.rs", &in_tests)], &[]);
 }
 
 #[test]

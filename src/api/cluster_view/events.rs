@@ -16,19 +16,19 @@ use std::time::Duration;
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use jiff::Timestamp;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_daemon::event_log::{EVENTS_MAX, Record};
+use skep_daemon::handle::SwarmState;
+use skep_logic::manager::io::View;
+use skep_model::engine::event::EventMessage;
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::task::Task;
 use smol::LocalExecutor;
 
 use super::live_nodes;
-use crate::api::Api;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::daemon::event_log::{EVENTS_MAX, Record};
-use crate::daemon::handle::SwarmState;
-use crate::logic::manager::io::View;
-use crate::model::engine::event::EventMessage;
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::task::Task;
+use crate::Api;
 
 /// The sources wait while this many inputs are queued.
 const QUEUE_MAX: usize = 32;
@@ -42,7 +42,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Receives events.
-pub(in crate::api) type Sink<'a> = &'a mut dyn FnMut(&Arc<Record>) -> io::Result<()>;
+pub(crate) type Sink<'a> = &'a mut dyn FnMut(&Arc<Record>) -> io::Result<()>;
 
 /// Passes this node's events to the sink until they end, or until the predicate returns true.
 type Source<'a> = &'a (dyn Fn(&dyn Fn() -> bool, Sink<'_>) -> io::Result<()> + Sync);
@@ -54,7 +54,7 @@ enum Input {
 }
 
 /// Passes the events of `local` and of the other nodes to `sink`, until `local` returns.
-pub(in crate::api) fn merge(api: &Api, local: Source<'_>, sink: Sink<'_>) -> io::Result<()> {
+pub(crate) fn merge(api: &Api, local: Source<'_>, sink: Sink<'_>) -> io::Result<()> {
     let (sender, inputs) = async_channel::bounded(QUEUE_MAX);
     let read_local = || {
         let result = local(&|| sender.is_closed(), &mut |record| {

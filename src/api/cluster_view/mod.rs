@@ -12,17 +12,16 @@ pub(super) mod events;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_daemon::engine::Engine;
+use skep_daemon::event_log::Cursor;
+use skep_daemon::handle::SwarmState;
+use skep_daemon::rpc::ContainerQuery;
+use skep_logic::manager::io::View;
+use skep_model::engine::container::ContainerSummary;
+use skep_model::node::NodeState;
 use smol::LocalExecutor;
-
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::daemon::engine::Engine;
-use crate::daemon::event_log::Cursor;
-use crate::daemon::handle::SwarmState;
-use crate::daemon::rpc::ContainerQuery;
-use crate::logic::manager::io::View;
-use crate::model::engine::container::ContainerSummary;
-use crate::model::node::NodeState;
 
 /// How long a list waits for the other nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);

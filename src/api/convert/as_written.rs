@@ -8,9 +8,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-
-use crate::logic::manager::io::View;
-use crate::model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
+use skep_logic::manager::io::View;
+use skep_model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
 
 /// The patch from `normalised` to `written`. Empty if the cluster cannot store one yet.
 pub(crate) fn record(

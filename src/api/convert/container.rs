@@ -1,11 +1,12 @@
 //! Converts a service's task template to Engine API JSON.
 
-use super::{container_options, int, nanos, node, payload};
-use crate::model::engine::{Driver, Labels, container_spec as json, task as task_json};
-use crate::model::service::{
+use skep_model::engine::{Driver, Labels, container_spec as json, task as task_json};
+use skep_model::service::{
     ContainerSpec, Health, Mount, MountKind, OnDisconnect, Placement, Propagation, Resources,
     RestartPolicy, TaskSpec,
 };
+
+use super::{container_options, int, nanos, node, payload};
 
 #[must_use]
 pub(crate) fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {

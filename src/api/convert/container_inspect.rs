@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use skep_base::duration::human_duration;
+use skep_base::time::Wall;
+use skep_daemon::executor::inspect::ContainerDetails;
+use skep_logic::worker::io::ProbeResult;
+use skep_logic::worker::{Container, HealthReport, HealthStatus};
+use skep_model::engine::image::GraphDriver;
+use skep_model::engine::state::RunState;
+use skep_model::engine::{Empty, Labels, container as json};
+use skep_model::image::reference::strip_digest;
+use skep_model::network::Network;
+use skep_model::service::{Confinement, ContainerSpec, RestartCondition};
+use skep_model::task::Task;
+
 use super::{container_network, container_options, int};
-use crate::base::duration::human_duration;
-use crate::base::time::Wall;
-use crate::daemon::executor::inspect::ContainerDetails;
-use crate::logic::worker::io::ProbeResult;
-use crate::logic::worker::{Container, HealthReport, HealthStatus};
-use crate::model::engine::image::GraphDriver;
-use crate::model::engine::state::RunState;
-use crate::model::engine::{Empty, Labels, container as json};
-use crate::model::image::reference::strip_digest;
-use crate::model::network::Network;
-use crate::model::service::{Confinement, ContainerSpec, RestartCondition};
-use crate::model::task::Task;
 
 /// Go's zero time.
 const NEVER: &str = "0001-01-01T00:00:00Z";

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
-use super::network::mac_address;
-use crate::base::collections::BTreeMap;
-use crate::logic::worker::Container;
-use crate::model::compose_labels::{EXPOSE, parse_ports};
-use crate::model::engine::container::{
+use skep_base::collections::BTreeMap;
+use skep_logic::worker::Container;
+use skep_model::compose_labels::{EXPOSE, parse_ports};
+use skep_model::engine::container::{
     EndpointIpam, EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
 };
-use crate::model::network::{GWBRIDGE, HOST, Network};
-use crate::model::service::PublishMode;
-use crate::model::task::Task;
+use skep_model::network::{GWBRIDGE, HOST, Network};
+use skep_model::service::PublishMode;
+use skep_model::task::Task;
+
+use super::network::mac_address;
 
 /// Further ports of `expose` are not reported.
 const EXPOSED_PORTS_MAX: usize = 1_024;

@@ -1,15 +1,16 @@
 //! Converts [`ContainerOptions`] and tmpfs options from and to the API's JSON.
 
-use super::validate::{invalid, parse_non_negative};
-use crate::api::errors::ApiError;
-use crate::model::engine::container::HostConfig;
-use crate::model::engine::container_spec as json;
-use crate::model::engine::task::NetworkAttachmentConfig;
-use crate::model::service::sharing::{Share, Sharing};
-use crate::model::service::{
+use skep_model::engine::container::HostConfig;
+use skep_model::engine::container_spec as json;
+use skep_model::engine::task::NetworkAttachmentConfig;
+use skep_model::service::sharing::{Share, Sharing};
+use skep_model::service::{
     Confinement, ContainerOptions, ContainerSpec, DEFAULT_APPARMOR_PROFILE, LocalNetwork,
     check_apparmor_profile,
 };
+
+use super::validate::{invalid, parse_non_negative};
+use crate::errors::ApiError;
 
 /// Parses all options except the network.
 pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiError> {
@@ -165,10 +166,10 @@ pub(super) fn tmpfs_to_json(options: &[String]) -> Vec<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use skep_model::service::ServiceSpec;
 
-    use crate::api::convert::{container, extensions, service_spec};
-    use crate::api::version::ApiVersion;
-    use crate::model::service::ServiceSpec;
+    use crate::convert::{container, extensions, service_spec};
+    use crate::version::ApiVersion;
 
     /// A service with these container fields, networks and published ports.
     fn request(mut container: Value, networks: &[&str], ports: &[u16]) -> Value {

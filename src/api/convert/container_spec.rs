@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
-use super::validate::{invalid, parse_non_negative, parse_span};
-use super::{container_options, payload};
-use crate::api::errors::ApiError;
-use crate::base::time::Span;
-use crate::model::engine::container_spec as json;
-use crate::model::service::{
+use skep_base::time::Span;
+use skep_model::engine::container_spec as json;
+use skep_model::service::{
     ContainerSpec, Device, Dns, HOST_GATEWAY, Health, Mount, MountKind, Propagation, Ulimit,
 };
+
+use super::validate::{invalid, parse_non_negative, parse_span};
+use super::{container_options, payload};
+use crate::errors::ApiError;
 
 /// Minimum for any health check duration, in nanoseconds.
 const HEALTH_NANOS_MIN: i64 = 1_000_000;
@@ -265,7 +266,7 @@ mod tests {
         assert!(mount(plain.clone()).is_ok());
         let create = json::BindOptions { create_mountpoint: true, ..json::BindOptions::default() };
         let create = json::Mount { bind_options: Some(create), ..plain.clone() };
-        assert_eq!(crate::api::convert::container::mount(&mount(create.clone()).unwrap()), create);
+        assert_eq!(crate::convert::container::mount(&mount(create.clone()).unwrap()), create);
         let options = json::TmpfsOptions {
             options: vec![vec!["exec".to_owned()]],
             ..json::TmpfsOptions::default()
@@ -284,10 +285,7 @@ mod tests {
         let text = r#"{"Type": "volume", "Source": "v", "VolumeOptions": {"DriverConfig":
             {"Name": "local", "Options": {"type": "tmpfs", "device": "tmpfs"}}}}"#;
         let request: json::Mount = serde_json::from_str(text).unwrap();
-        assert_eq!(
-            crate::api::convert::container::mount(&mount(request.clone()).unwrap()),
-            request
-        );
+        assert_eq!(crate::convert::container::mount(&mount(request.clone()).unwrap()), request);
         let error = mount(json::Mount { r#type: "bind".to_owned(), ..request }).unwrap_err();
         assert!(error.to_string().contains("DriverConfig needs"), "{error}");
     }
@@ -310,7 +308,7 @@ mod tests {
             let parsed = mount(request.clone()).unwrap();
             let is_plain = matches!(parsed.kind, MountKind::Bind { .. });
             assert_eq!(is_plain, !writable && !forced);
-            assert_eq!(crate::api::convert::container::mount(&parsed), request, "round trip");
+            assert_eq!(crate::convert::container::mount(&parsed), request, "round trip");
         }
         for (request, reason) in [
             (request(false, true, false, |_| {}), "need ReadOnly"),

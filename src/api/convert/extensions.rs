@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
-use crate::api::version::{API_VERSION, ApiVersion};
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::extensions::{PortExtensions, ServiceExtensions};
-use crate::model::engine::service::{self as json, PortConfig};
-use crate::model::local_data::DataLabels;
-use crate::model::network::Network;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::ServiceSpec;
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::extensions::{PortExtensions, ServiceExtensions};
+use skep_model::engine::service::{self as json, PortConfig};
+use skep_model::local_data::DataLabels;
+use skep_model::network::Network;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::ServiceSpec;
+
+use crate::version::{API_VERSION, ApiVersion};
 
 /// The API version that added seccomp, AppArmor and `NoNewPrivileges` to `Privileges`.
 const PRIVILEGES_SINCE: ApiVersion = ApiVersion(44);

@@ -1,14 +1,14 @@
 //! Converts images to Engine API JSON.
 
-use crate::base::collections::BTreeMap;
-use crate::model::engine::container_spec::HealthConfig;
-use crate::model::engine::image as json;
-use crate::model::engine::reflect::json_keys;
-use crate::model::engine::stream::{ProgressDetail, ProgressMessage};
-use crate::model::engine::{Empty, Labels};
-use crate::model::image::digest::Digest;
-use crate::model::image::record::ImageRecord;
-use crate::model::image::report::{BuildStep, Distribution, PullEvent, Removed};
+use skep_base::collections::BTreeMap;
+use skep_model::engine::container_spec::HealthConfig;
+use skep_model::engine::image as json;
+use skep_model::engine::reflect::json_keys;
+use skep_model::engine::stream::{ProgressDetail, ProgressMessage};
+use skep_model::engine::{Empty, Labels};
+use skep_model::image::digest::Digest;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::report::{BuildStep, Distribution, PullEvent, Removed};
 
 use super::int;
 

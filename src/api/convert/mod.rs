@@ -3,25 +3,25 @@
 //! Conversion to JSON cannot fail. Client input is parsed into validated types, or rejected with
 //! Docker's error message.
 
-pub mod as_written;
-pub mod container;
+pub(crate) mod as_written;
+pub(crate) mod container;
 pub(crate) mod container_inspect;
 mod container_network;
 mod container_options;
-pub mod container_spec;
-pub mod extensions;
-pub mod image;
-pub mod network;
-pub mod node;
-pub mod payload;
+pub(crate) mod container_spec;
+pub(crate) mod extensions;
+pub(crate) mod image;
+pub(crate) mod network;
+pub(crate) mod node;
+pub(crate) mod payload;
 pub mod service;
 pub mod service_request;
-pub mod service_spec;
-pub mod swarm;
-pub mod task;
+pub(crate) mod service_spec;
+pub(crate) mod swarm;
+pub(crate) mod task;
 pub(super) mod validate;
 
-use crate::base::time::Span;
+use skep_base::time::Span;
 
 /// Converts to the API's signed integer, saturating at `i64::MAX`.
 #[must_use]

@@ -1,16 +1,16 @@
 //! Converts networks to Engine API JSON.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NetworkId;
+use skep_logic::manager::io::View;
+use skep_model::engine::{Driver, Labels, Version};
+use skep_model::engine::{network as json, task as json_task};
+use skep_model::network::{GWBRIDGE, HOST, Network};
+use skep_model::service::{PublishMode, Service};
+use skep_model::task::{Address, Task, TaskState};
 
 use super::as_written;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NetworkId;
-use crate::logic::manager::io::View;
-use crate::model::engine::{Driver, Labels, Version};
-use crate::model::engine::{network as json, task as json_task};
-use crate::model::network::{GWBRIDGE, HOST, Network};
-use crate::model::service::{PublishMode, Service};
-use crate::model::task::{Address, Task, TaskState};
 
 /// The only driver.
 pub(crate) const DRIVER: &str = "overlay";

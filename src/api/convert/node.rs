@@ -1,20 +1,21 @@
 //! Converts nodes to Engine API JSON.
 
-use super::int;
-use crate::api::errors::ApiError;
-use crate::base::base64;
-use crate::daemon::requests::Tokens;
-use crate::logic::manager::io::View;
-use crate::model::engine::state::Reachability;
-use crate::model::engine::swarm::TlsInfo;
-use crate::model::engine::task::{
+use skep_base::base64;
+use skep_daemon::requests::Tokens;
+use skep_logic::manager::io::View;
+use skep_model::engine::state::Reachability;
+use skep_model::engine::swarm::TlsInfo;
+use skep_model::engine::task::{
     DiscreteGenericResource, GenericResource, NamedGenericResource, Platform, Resources,
 };
-use crate::model::engine::{Version, node as json};
-use crate::model::node::{Availability, Node, NodeState, Role};
-use crate::model::resource::Generic;
-use crate::model::security::pem;
-use crate::model::status::OUTBOUND_ONLY;
+use skep_model::engine::{Version, node as json};
+use skep_model::node::{Availability, Node, NodeState, Role};
+use skep_model::resource::Generic;
+use skep_model::security::pem;
+use skep_model::status::OUTBOUND_ONLY;
+
+use super::int;
+use crate::errors::ApiError;
 
 /// Supported log drivers, sorted by name.
 pub(crate) const LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
@@ -159,8 +160,9 @@ pub(crate) fn tls_info(tokens: &Tokens) -> TlsInfo {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::fixture as sample;
+
     use super::*;
-    use crate::model::fixture as sample;
 
     #[test]
     fn generic_resources_match_docker_json() {

@@ -2,15 +2,16 @@
 
 use std::str::FromStr;
 
+use skep_base::base64;
+use skep_base::id::{ConfigId, SecretId};
+use skep_logic::manager::io::Payload;
+use skep_model::engine::Driver;
+use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
+use skep_model::engine::payload::PayloadSpec;
+use skep_model::payload::{FileRef, PayloadKind};
+
 use super::validate::invalid;
-use crate::api::errors::ApiError;
-use crate::base::base64;
-use crate::base::id::{ConfigId, SecretId};
-use crate::logic::manager::io::Payload;
-use crate::model::engine::Driver;
-use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
-use crate::model::engine::payload::PayloadSpec;
-use crate::model::payload::{FileRef, PayloadKind};
+use crate::errors::ApiError;
 
 /// The only template driver.
 pub(crate) const TEMPLATE_DRIVER: &str = "golang";

@@ -2,18 +2,19 @@
 
 use std::net::IpAddr;
 
-use super::{as_written, container, nanos, network};
-use crate::api::version::ApiVersion;
-use crate::base::time::Wall;
-use crate::logic::manager::io::View;
-use crate::model::engine::{Empty, Version, service as json};
-use crate::model::node::NodeState;
-use crate::model::protocol::route::Source;
-use crate::model::service::{
+use skep_base::time::Wall;
+use skep_logic::manager::io::View;
+use skep_model::engine::{Empty, Version, service as json};
+use skep_model::node::NodeState;
+use skep_model::protocol::route::Source;
+use skep_model::service::{
     Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
 };
-use crate::model::task::{Address, TaskState};
-use crate::model::verdict::Verdict;
+use skep_model::task::{Address, TaskState};
+use skep_model::verdict::Verdict;
+
+use super::{as_written, container, nanos, network};
+use crate::version::ApiVersion;
 
 /// The API version that removed `Networks` from the top of a spec.
 const TOP_NETWORKS_REMOVED: ApiVersion = ApiVersion(44);
@@ -72,7 +73,7 @@ fn virtual_ip(vip: &Address, view: &View) -> json::VirtualIp {
 
 /// A spec as its client wrote it, with defaults filled in.
 #[must_use]
-pub(crate) fn spec(spec: &ServiceSpec, version: ApiVersion) -> json::ServiceSpec {
+pub fn spec(spec: &ServiceSpec, version: ApiVersion) -> json::ServiceSpec {
     let mut json = as_written::restore(normalised_spec(spec), &spec.as_written);
     if version >= TOP_NETWORKS_REMOVED {
         let networks = std::mem::take(&mut json.networks);
@@ -231,9 +232,10 @@ pub(crate) fn insert_defaults(spec: &mut json::ServiceSpec) {
 mod tests {
     use std::sync::Arc;
 
+    use skep_model::fixture as sample;
+    use skep_model::object::Object;
+
     use super::*;
-    use crate::model::fixture as sample;
-    use crate::model::object::Object;
 
     #[test]
     fn tasks_on_a_down_node_do_not_count_as_running() {

@@ -1,19 +1,19 @@
 //! Turns a client's service spec into the stored one, with its written values and its warnings.
 
 use serde_json::Value;
+use skep_logic::manager::io::View;
+use skep_model::engine::Driver;
+use skep_model::engine::container_spec::{ContainerSpec, Mount};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::task::NetworkAttachmentConfig;
+use skep_model::service::cron_dialects;
+use skep_model::spec_check::ValidSpec;
 
 use super::node::LOG_DRIVERS;
 use super::service_spec;
 use super::validate::invalid;
 use super::{as_written, service};
-use crate::api::errors::ApiError;
-use crate::logic::manager::io::View;
-use crate::model::engine::Driver;
-use crate::model::engine::container_spec::{ContainerSpec, Mount};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::NetworkAttachmentConfig;
-use crate::model::service::cron_dialects;
-use crate::model::spec_check::ValidSpec;
+use crate::errors::ApiError;
 
 /// The options of the supported log drivers that have an effect.
 const LOG_OPTIONS: [&str; 2] = ["max-file", "max-size"];
@@ -22,7 +22,7 @@ const LOG_OPTIONS: [&str; 2] = ["max-file", "max-size"];
 ///
 /// # Errors
 /// With Docker's message for the first invalid field.
-pub(crate) fn parse(
+pub fn parse(
     mut written: ServiceSpec,
     view: &View,
     warnings: &mut Vec<String>,

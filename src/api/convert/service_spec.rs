@@ -5,27 +5,28 @@
 
 use std::sync::Arc;
 
-use super::container_spec;
-use super::network::is_host;
-use super::node::LOG_DRIVERS;
-use super::validate::{invalid, parse_non_negative, parse_span};
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::base::time::Span;
-use crate::daemon::engine::node::zone_rule;
-use crate::model::engine::Driver;
-use crate::model::engine::service as json;
-use crate::model::engine::task as task_json;
-use crate::model::name::Name;
-use crate::model::network::{GWBRIDGE, HOST, Network, PREDEFINED};
-use crate::model::node::Platform;
-use crate::model::protocol::route::Source;
-use crate::model::service::{
+use skep_base::time::Span;
+use skep_daemon::engine::node::zone_rule;
+use skep_model::engine::Driver;
+use skep_model::engine::service as json;
+use skep_model::engine::task as task_json;
+use skep_model::name::Name;
+use skep_model::network::{GWBRIDGE, HOST, Network, PREDEFINED};
+use skep_model::node::Platform;
+use skep_model::protocol::route::Source;
+use skep_model::service::{
     EndpointMode, EndpointSpec, FailureAction, LogDriver, Mode, NetworkAttachment, OnDisconnect,
     Placement, Port, Protocol, PublishMode, Resources, RestartCondition, RestartPolicy, Schedule,
     ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder, cron_dialects,
 };
-use crate::model::spec_check::ValidSpec;
+use skep_model::spec_check::ValidSpec;
+
+use super::container_spec;
+use super::network::is_host;
+use super::node::LOG_DRIVERS;
+use super::validate::{invalid, parse_non_negative, parse_span};
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
 
 /// Parses a specification; networks are looked up among `networks`.
 ///
@@ -327,7 +328,7 @@ fn architecture(name: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::convert::container;
+    use crate::convert::container;
 
     #[test]
     fn task_with_device_and_generic_resource_stops_on_disconnect_by_default() {

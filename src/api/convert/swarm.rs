@@ -1,19 +1,20 @@
 //! Converts the cluster to Engine API JSON, and records the written values of its spec.
 
-use super::{as_written, nanos};
-use crate::base::time::Span;
-use crate::logic::manager::io::View;
-use crate::model::as_written::AsWritten;
-use crate::model::cluster::Cluster;
-use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN};
-use crate::model::engine::Version;
-use crate::model::engine::swarm::{
+use skep_base::time::Span;
+use skep_logic::manager::io::View;
+use skep_model::as_written::AsWritten;
+use skep_model::cluster::Cluster;
+use skep_model::dispatcher::{Dispatcher, HEARTBEAT_MIN};
+use skep_model::engine::Version;
+use skep_model::engine::swarm::{
     CaConfig, DispatcherConfig, OrchestrationConfig, RaftConfig, Swarm, SwarmSpec,
 };
-use crate::model::protocol::tunnel;
+use skep_model::protocol::tunnel;
+
+use super::{as_written, nanos};
 
 /// Port of the tunnel over which nodes forward connections to each other.
-pub(in crate::api) const DATA_PATH_PORT: u32 = tunnel::PORT as u32;
+pub(crate) const DATA_PATH_PORT: u32 = tunnel::PORT as u32;
 
 /// The default lifetime of a node certificate: 90 days.
 const CERT_EXPIRY_NANOS: i64 = 7_776_000_000_000_000;

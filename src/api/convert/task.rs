@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::ServiceId;
+use skep_logic::manager::io::View;
+use skep_model::engine::{Version, task as json};
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+
 use super::{container, network, node, service};
-use crate::api::version::API_VERSION;
-use crate::base::collections::BTreeMap;
-use crate::base::id::ServiceId;
-use crate::logic::manager::io::View;
-use crate::model::engine::{Version, task as json};
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
+use crate::version::API_VERSION;
 
 /// The written task templates that were already restored, which is slow.
 type Templates = BTreeMap<ServiceId, json::TaskSpec>;

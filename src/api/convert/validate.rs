@@ -1,10 +1,11 @@
 //! The validation error, and the checks of numbers that all parts of a spec share.
 
-use crate::api::errors::ApiError;
-use crate::base::time::Span;
+use skep_base::time::Span;
+
+use crate::errors::ApiError;
 
 /// A 400 error formatted like swarmkit's validation errors.
-pub(in crate::api) fn invalid(text: impl AsRef<str>) -> ApiError {
+pub(crate) fn invalid(text: impl AsRef<str>) -> ApiError {
     ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {}", text.as_ref()))
 }
 

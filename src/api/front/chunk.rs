@@ -106,8 +106,9 @@ impl ChunkDecoder {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn decode_all(text: &[u8]) -> Result<(Vec<u8>, usize, bool), ChunkError> {
         let (mut decoder, mut out) = (ChunkDecoder::default(), Vec::new());

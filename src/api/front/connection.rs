@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use async_io::{Async, Timer};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use skep_base::api_access::ApiView;
 use smol::future::or;
 use smol::io::AsyncWriteExt;
 
@@ -18,11 +19,10 @@ use super::body::BodyDecoder;
 use super::head::{self, Framing, RequestHead, ResponseHead};
 use super::upstream::{self, Destination};
 use super::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER, Shared, SocketKind, duplex, transfer};
-use crate::api::access::Access;
-use crate::api::errors::ApiError;
-use crate::api::router::Route;
-use crate::api::{handlers, respond};
-use crate::base::api_access::ApiView;
+use crate::access::Access;
+use crate::errors::ApiError;
+use crate::router::Route;
+use crate::{handlers, respond};
 
 /// Size of the copy buffer.
 pub(super) const COPY_BYTES: usize = 16 << 10;

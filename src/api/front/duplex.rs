@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
 use async_io::Async;
+use skep_daemon::executor::execs::ExecClient;
+use skep_model::engine::exec::ExecStart;
+use skep_model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
+use skep_model::protocol::peer::{EXEC_BYTES_MAX, ExecFailure, ExecMessage};
 use smol::future::or;
 
 use super::Shared;
@@ -15,16 +19,12 @@ use super::connection::{
     COPY_BYTES, NextAction, read_more, timeout_at, wait_for_disconnect, write,
 };
 use super::head::RequestHead;
-use crate::api::access::Access;
-use crate::api::detach_keys::DetachKeys;
-use crate::api::errors::ApiError;
-use crate::api::execs::{StartedExec, Streams};
-use crate::api::respond::stream_head;
-use crate::api::version::split;
-use crate::daemon::executor::execs::ExecClient;
-use crate::model::engine::exec::ExecStart;
-use crate::model::engine::stream::{MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
-use crate::model::protocol::peer::{EXEC_BYTES_MAX, ExecFailure, ExecMessage};
+use crate::access::Access;
+use crate::detach_keys::DetachKeys;
+use crate::errors::ApiError;
+use crate::execs::{StartedExec, Streams};
+use crate::respond::stream_head;
+use crate::version::split;
 
 /// Maximum size of the request body.
 const BODY_BYTES_MAX: usize = 64 << 10;

@@ -3,12 +3,12 @@
 use super::body::BodyDecoder;
 use super::chunk::ChunkError;
 use super::head::{self, Framing};
-use crate::api::query::{self, Query};
-use crate::api::router;
+use crate::query::{self, Query};
+use crate::router;
 
 /// Parses a request. The upstream server must see the same request and framing, and the body must
 /// not depend on how the bytes arrive.
-pub(crate) fn http(bytes: &[u8]) {
+pub fn http(bytes: &[u8]) {
     if let Ok(Some((response, _))) = head::parse_response(bytes, "GET") {
         assert!(response.to_client(true).ends_with("\r\n\r\n"));
     }

@@ -3,7 +3,7 @@
 //! **Invariant.** The output of [`RequestHead::to_upstream`] has exactly one framing, so the front
 //! end and the upstream server always agree on where a request ends.
 
-use crate::api::query::{Query, decode};
+use crate::query::{Query, decode};
 
 /// Maximum number of headers in one message.
 pub(super) const HEADERS_MAX: usize = 100;
@@ -307,8 +307,9 @@ impl ResponseHead {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn head(text: &str) -> Result<RequestHead, HeadError> {
         parse_request(text.as_bytes()).map(|found| found.unwrap().0)

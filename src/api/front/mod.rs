@@ -16,7 +16,7 @@ mod chunk;
 mod connection;
 mod duplex;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod head;
 mod transfer;
 mod upstream;
@@ -33,19 +33,17 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use async_io::{Async, Timer};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
-use smol::{LocalExecutor, Task};
-
-use crate::base::collections::BTreeMap;
-
 pub(super) use connection::timeout_at;
 pub(crate) use head::{CLUSTER_VIEW_HEADER, CONNECTION_HEADER, FORWARDED_HEADER};
+use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use skep_base::api_access::ApiView;
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
+use smol::{LocalExecutor, Task};
 
 use super::Api;
 use super::access::Access;
 use super::errors::ApiError;
-use crate::base::api_access::ApiView;
-use crate::base::sync::Mutex;
 
 /// Pause after `accept` failed, usually because descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -101,7 +99,7 @@ impl Default for Limits {
 
 /// Connections with a request in progress. Lets handlers detect a client disconnect.
 #[derive(Clone, Debug, Default)]
-pub struct Clients {
+pub(crate) struct Clients {
     disconnected: Arc<Mutex<BTreeMap<u64, Arc<AtomicBool>>>>,
 }
 

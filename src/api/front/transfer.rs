@@ -8,9 +8,9 @@ use async_io::Async;
 use super::Shared;
 use super::connection::{NextAction, write};
 use super::head::RequestHead;
-use crate::api::access::Access;
-use crate::api::errors::ApiError;
-use crate::api::router::{Route, route};
+use crate::access::Access;
+use crate::errors::ApiError;
+use crate::router::{Route, route};
 
 const UPGRADED: &str = "HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n";
 

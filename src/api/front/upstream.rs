@@ -7,18 +7,18 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use async_io::Async;
+use skep_base::id::NodeId;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
 
 use super::Shared;
 use super::head::RequestHead;
-use crate::api::access::Access;
-use crate::api::errors::ApiError;
-use crate::api::handlers::container;
-use crate::api::query::decode;
-use crate::api::router::{Route, route};
-use crate::api::version::split;
-use crate::base::id::NodeId;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
+use crate::access::Access;
+use crate::errors::ApiError;
+use crate::handlers::container;
+use crate::query::decode;
+use crate::router::{Route, route};
+use crate::version::split;
 
 /// Where an authorized request goes.
 pub(super) enum Destination {

@@ -8,16 +8,17 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use skep_archive::{ArchiveError, ExtractOptions, Owner, Packer, Rename};
+use skep_base::base64;
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::containers::ContainerFiles;
+use skep_model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat, go_file_mode};
+use skep_model::error_code::ErrorCode;
+
 use super::container;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::archive::{self, ArchiveError, ExtractOptions, Owner, Packer, Rename};
-use crate::base::base64;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::containers::ContainerFiles;
-use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat, go_file_mode};
-use crate::model::error_code::ErrorCode;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const TAR: &str = "application/x-tar";
 const CHUNK_BYTES: usize = 64 << 10;
@@ -86,8 +87,8 @@ pub(super) fn put(
         owner,
         may_change_type: !request.query.flag("noOverwriteDirNonDir"),
     };
-    let body = archive::decompress(request.body()).map_err(ArchiveError::Read)?;
-    archive::extract(body, target.fs.tree(), options)?;
+    let body = skep_archive::decompress(request.body()).map_err(ArchiveError::Read)?;
+    skep_archive::extract(body, target.fs.tree(), options)?;
     Ok(Reply::empty(200))
 }
 

@@ -1,12 +1,13 @@
 //! Backups, restores and the plan of a takeover. Their bodies are the store's snapshot, in plaintext.
 
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::backup::Backups;
-use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
-use crate::model::engine::restore::UNCONFIRMED_HEADER;
+use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::backup::Backups;
+use skep_model::engine::restore::UNCONFIRMED_HEADER;
+
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 fn backups(engine: &dyn Engine) -> Result<Backups<'_>, ApiError> {
     engine.backups().ok_or_else(|| ApiError::unimplemented("backups"))

@@ -1,19 +1,20 @@
 //! Volumes and bind sources of the whole cluster: listing their copies, and changing claims.
 
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::volume_usage::{self, VolumeCopy, problems};
+use skep_model::engine::state::CopyNodeState;
+use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
+use skep_model::node::{Availability, NodeState};
+use skep_model::volume::{ClaimCommand, is_bind};
+use skep_model::volume_move::VolumeMove;
+
 use super::node;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::logic::manager::io::{Command, CommandError, View};
-use crate::logic::volume_usage::{self, VolumeCopy, problems};
-use crate::model::engine::state::CopyNodeState;
-use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
-use crate::model::node::{Availability, NodeState};
-use crate::model::volume::{ClaimCommand, is_bind};
-use crate::model::volume_move::VolumeMove;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 4] = ["claimed", "name", "node", "service"];
 

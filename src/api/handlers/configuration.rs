@@ -2,12 +2,13 @@
 
 use std::io::{BufRead, BufReader, Read};
 
-use crate::api::errors::ApiError;
-use crate::api::request::{ApiRequest, decode_json};
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::model::engine::volume::{Fingerprint, MergeRequest, MergeResponse};
-use crate::model::volume::is_bind;
+use skep_daemon::engine::Engine;
+use skep_model::engine::volume::{Fingerprint, MergeRequest, MergeResponse};
+use skep_model::volume::is_bind;
+
+use crate::errors::ApiError;
+use crate::request::{ApiRequest, decode_json};
+use crate::respond::Reply;
 
 /// The longest first line of a merge request. A longer one is cut, and so is invalid JSON.
 const REQUEST_LINE_BYTES_MAX: u64 = 4 << 20;

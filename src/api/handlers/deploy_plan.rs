@@ -4,20 +4,21 @@ use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::logic::data::Catalog;
-use crate::logic::data::deploy::{Planner, Statuses};
-use crate::logic::manager::io::View;
-use crate::model::engine::deploy::{DeployRequest, DeployedService};
-use crate::model::engine::volume::DataStatus;
-use crate::model::network::PREDEFINED;
-use crate::model::node::NodeState;
-use crate::model::service::ServiceSpec;
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_logic::data::Catalog;
+use skep_logic::data::deploy::{Planner, Statuses};
+use skep_logic::manager::io::View;
+use skep_model::engine::deploy::{DeployRequest, DeployedService};
+use skep_model::engine::volume::DataStatus;
+use skep_model::network::PREDEFINED;
+use skep_model::node::NodeState;
+use skep_model::service::ServiceSpec;
+
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Longer than a node waits for a file system that hangs.
 const TIMEOUT: Duration = Duration::from_secs(8);

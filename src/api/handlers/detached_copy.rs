@@ -1,12 +1,13 @@
 //! Serves the standby copies that this node has from an earlier swarm.
 
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::logic::manager::io::View;
-use crate::model::service::{MountKind, ServiceSpec};
-use crate::model::standby::{NodeAction, explain_detached};
+use skep_daemon::engine::Engine;
+use skep_logic::manager::io::View;
+use skep_model::service::{MountKind, ServiceSpec};
+use skep_model::standby::{NodeAction, explain_detached};
+
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /skep/detached-copies`.
 pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use crate::api::errors::ApiError;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::diagnosis::Diagnosis;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::logic::data::Catalog;
-use crate::logic::project;
-use crate::logic::volume_usage::problems;
-use crate::model::engine::diagnosis::{Member, Membership};
-use crate::model::node::{Node, NodeState};
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::diagnosis::Diagnosis;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_logic::data::Catalog;
+use skep_logic::project;
+use skep_logic::volume_usage::problems;
+use skep_model::engine::diagnosis::{Member, Membership};
+use skep_model::node::{Node, NodeState};
+
+use crate::errors::ApiError;
+use crate::respond::Reply;
 
 /// `GET /skep/warnings`.
 pub(super) fn warnings(engine: &dyn Engine) -> Result<Reply, ApiError> {

@@ -3,19 +3,20 @@
 //! Unlike in Docker, older stopped containers do not keep their images from a prune. Those images
 //! still count as active here.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_daemon::engine::Engine;
+use skep_model::engine::container::ContainerSummary;
+use skep_model::engine::disk_usage::DiskUsage;
+use skep_model::engine::image::ImageSummary;
+use skep_model::engine::volume::{UsageData, Volume};
+use skep_model::image::digest::Digest;
+use skep_model::image::record::ImageRecord;
+
 use super::{container, volume};
-use crate::api::convert::{self, int};
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::daemon::engine::Engine;
-use crate::model::engine::container::ContainerSummary;
-use crate::model::engine::disk_usage::DiskUsage;
-use crate::model::engine::image::ImageSummary;
-use crate::model::engine::volume::{UsageData, Volume};
-use crate::model::image::digest::Digest;
-use crate::model::image::record::ImageRecord;
+use crate::convert::{self, int};
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// The values of the `type` parameter.
 const TYPES: [&str; 4] = ["build-cache", "container", "image", "volume"];

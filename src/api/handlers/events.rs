@@ -12,17 +12,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use skep_daemon::event_log::{Cursor, EventLog, Record};
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::engine::event::{EventActor, EventMessage};
+use skep_model::event::{Event, Kind, Scope};
 
-use crate::api::Api;
-use crate::api::cluster_view::events::{Sink, merge};
-use crate::api::errors::ApiError;
-use crate::api::query::{Filters, Query, parse_timestamp};
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::event_log::{Cursor, EventLog, Record};
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::event::{EventActor, EventMessage};
-use crate::model::event::{Event, Kind, Scope};
+use crate::Api;
+use crate::cluster_view::events::{Sink, merge};
+use crate::errors::ApiError;
+use crate::query::{Filters, Query, parse_timestamp};
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Filters that select an object by a prefix of its ID or name. As in Docker, they do not restrict
 /// the type, so `service=web` also selects the containers `web.1.x`.

@@ -1,15 +1,16 @@
 //! Exec endpoints for task containers on any node: create, inspect, resize. The HTTP front end
 //! handles start, which needs a bidirectional stream.
 
+use skep_model::engine::exec as json;
+use skep_model::event::{Event, Scope};
+use skep_model::protocol::peer::ExecRequest;
+
 use super::container;
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::execs::window;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::model::engine::exec as json;
-use crate::model::event::{Event, Scope};
-use crate::model::protocol::peer::ExecRequest;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::execs::window;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `POST /containers/{name}/exec`. With `attach=1` and no command, the session is connected to the
 /// container's first process.

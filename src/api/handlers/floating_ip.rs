@@ -2,13 +2,14 @@
 
 use std::net::Ipv4Addr;
 
-use crate::api::errors::ApiError;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::logic::manager::io::View;
-use crate::model::cluster::Cluster;
-use crate::model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
-use crate::model::node::{Node, NodeState};
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_logic::manager::io::View;
+use skep_model::cluster::Cluster;
+use skep_model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
+use skep_model::node::{Node, NodeState};
+
+use crate::errors::ApiError;
 
 /// The setting after an update. An absent field keeps it, because Docker's clients do not send the
 /// field. An empty string removes it.

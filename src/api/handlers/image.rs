@@ -8,23 +8,24 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use skep_daemon::engine::Engine;
+use skep_model::engine::image::{ImageVariants, ImagesPruneReport, PlatformManifest};
+use skep_model::engine::stream::{ErrorDetail, ProgressMessage};
+use skep_model::error_code::ErrorCode;
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::image::platform::Platform;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
+use skep_model::image::report::{LoadedName, PullEvent, Removed};
+
 use super::image_filter::{CreatedRange, created, filter_references};
 use super::prune::{self, PruneFilter};
 use super::registry_auth;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::{Reply, StreamWriter};
-use crate::api::{Api, convert};
-use crate::daemon::engine::Engine;
-use crate::model::engine::image::{ImageVariants, ImagesPruneReport, PlatformManifest};
-use crate::model::engine::stream::{ErrorDetail, ProgressMessage};
-use crate::model::error_code::ErrorCode;
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::host_error::{ErrorKind, HostError};
-use crate::model::image::platform::Platform;
-use crate::model::image::record::ImageRecord;
-use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
-use crate::model::image::report::{LoadedName, PullEvent, Removed};
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::{Reply, StreamWriter};
+use crate::{Api, convert};
 
 const FILTERS: [&str; 6] = ["before", "dangling", "label", "reference", "since", "until"];
 const PRUNE_FILTERS: [&str; 4] = ["dangling", "label", "label!", "until"];

@@ -1,11 +1,11 @@
 //! Filters of the image list. The current time is an argument.
 
 use jiff::tz::TimeZone;
+use skep_base::duration::parse_duration;
+use skep_model::image::record::ImageRecord;
 
-use crate::api::errors::ApiError;
-use crate::api::query::{Filters, parse_timestamp};
-use crate::base::duration::parse_duration;
-use crate::model::image::record::ImageRecord;
+use crate::errors::ApiError;
+use crate::query::{Filters, parse_timestamp};
 
 /// Bounds on an image's creation time. Both are exclusive, as in Docker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,7 +99,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::query::Query;
+    use crate::query::Query;
 
     fn parse_range(filters: &str) -> Result<CreatedRange, ApiError> {
         let query = Query::parse(&format!("filters={filters}")).unwrap();

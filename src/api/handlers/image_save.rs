@@ -2,12 +2,13 @@
 
 use std::io::BufWriter;
 
+use skep_daemon::engine::Engine;
+use skep_model::engine::image::ARCHIVE_SIZE_HEADER;
+
 use super::image::{event, platforms};
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const CHUNK_BYTES: usize = 64 << 10;
 

@@ -2,23 +2,24 @@
 
 use std::sync::Arc;
 
-use crate::api::Api;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::collections::BTreeSet;
-use crate::base::id::ServiceId;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::logic::manager::io::View;
-use crate::model::container::ContainerStanding;
-use crate::model::engine::task::LocalTasks;
-use crate::model::node::{Node, NodeState};
-use crate::model::service::{Mode, Service, ServiceSpec};
-use crate::model::task::{Task, TaskState};
+use skep_base::collections::BTreeSet;
+use skep_base::id::ServiceId;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_logic::manager::io::View;
+use skep_model::container::ContainerStanding;
+use skep_model::engine::task::LocalTasks;
+use skep_model::node::{Node, NodeState};
+use skep_model::service::{Mode, Service, ServiceSpec};
+use skep_model::task::{Task, TaskState};
+
+use crate::Api;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /skep/tasks`.
 pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {

@@ -13,25 +13,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::shared_logs::SharedLogs;
-use super::{container, local, service, task};
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::query::Query;
-use crate::api::request::ApiRequest;
-use crate::api::respond::{Reply, StreamWriter};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::daemon::executor::logs::{LinesNext, LogSource};
-use crate::logic::manager::io::View;
-use crate::model::engine::stream::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_daemon::executor::logs::{LinesNext, LogSource};
+use skep_logic::manager::io::View;
+use skep_model::engine::stream::{
     DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
 };
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
-use crate::model::task::{Task, TaskState};
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
+use skep_model::task::{Task, TaskState};
+
+use super::shared_logs::SharedLogs;
+use super::{container, local, service, task};
+use crate::Api;
+use crate::errors::ApiError;
+use crate::query::Query;
+use crate::request::ApiRequest;
+use crate::respond::{Reply, StreamWriter};
 
 /// Maximum number of tasks read at once. If a service has more, the newest are read.
 const TASKS_MAX: usize = LOG_TASKS_MAX;

@@ -1,20 +1,21 @@
 //! Network endpoints: list, inspect, create, remove, prune.
 
+use skep_daemon::engine::Engine;
+use skep_daemon::handle::SwarmState;
+use skep_logic::manager::io::Reply as Done;
+use skep_logic::manager::io::{Command, View};
+use skep_model::engine::network as json;
+use skep_model::error_code::ErrorCode;
+use skep_model::event::Kind;
+use skep_model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
+
 use super::prune::{self, PruneFilter};
-use crate::api::convert::as_written;
-use crate::api::convert::network::{DRIVER, Written, detailed, network};
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::handle::SwarmState;
-use crate::logic::manager::io::Reply as Done;
-use crate::logic::manager::io::{Command, View};
-use crate::model::engine::network as json;
-use crate::model::error_code::ErrorCode;
-use crate::model::event::Kind;
-use crate::model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
+use crate::convert::as_written;
+use crate::convert::network::{DRIVER, Written, detailed, network};
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 7] = ["dangling", "driver", "id", "label", "name", "scope", "type"];
 

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find_described};
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::logic::manager::io::{Command, View};
-use crate::logic::volume_usage;
-use crate::model::engine::node as json;
-use crate::model::engine::swarm::TlsInfo;
-use crate::model::node::{Availability, Node, NodeSpec, NodeState, Role};
-use crate::model::volume::{argument, describe, is_bind};
+use skep_daemon::engine::Engine;
+use skep_logic::manager::io::{Command, View};
+use skep_logic::volume_usage;
+use skep_model::engine::node as json;
+use skep_model::engine::swarm::TlsInfo;
+use skep_model::node::{Availability, Node, NodeSpec, NodeState, Role};
+use skep_model::volume::{argument, describe, is_bind};
+
+use crate::convert;
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find_described};
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 6] = ["id", "label", "membership", "name", "node.label", "role"];
 

@@ -2,23 +2,24 @@
 //!
 //! **Invariant:** no response contains a secret's data.
 
-use crate::api::convert::as_written;
-use crate::api::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
-use crate::api::convert::validate::invalid;
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::base64;
-use crate::base::id::{ConfigId, Id, SecretId};
-use crate::daemon::engine::Engine;
-use crate::logic::manager::io as manager;
-use crate::logic::manager::io::{Command, View};
-use crate::model::as_written::AsWritten;
-use crate::model::engine::payload::{self as json, PayloadComparison};
-use crate::model::engine::{Created, Driver, Labels, Version};
-use crate::model::object::Meta;
-use crate::model::payload::PayloadKind;
+use skep_base::base64;
+use skep_base::id::{ConfigId, Id, SecretId};
+use skep_daemon::engine::Engine;
+use skep_logic::manager::io as manager;
+use skep_logic::manager::io::{Command, View};
+use skep_model::as_written::AsWritten;
+use skep_model::engine::payload::{self as json, PayloadComparison};
+use skep_model::engine::{Created, Driver, Labels, Version};
+use skep_model::object::Meta;
+use skep_model::payload::PayloadKind;
+
+use crate::convert::as_written;
+use crate::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
+use crate::convert::validate::invalid;
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 4] = ["id", "label", "name", "names"];
 

@@ -5,22 +5,23 @@
 
 use std::sync::Arc;
 
+use skep_base::sync::Mutex;
+use skep_daemon::engine::Engine;
+use skep_logic::images::tags::{self as loaded_tags, Choice};
+use skep_logic::images::{ImageCopy, Survey, copies, pulled as pulled_tags};
+use skep_logic::manager::io::View;
+use skep_model::engine::task::{Platform, TaskSpec};
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::Distribution;
+use skep_model::service::Service;
+
 use super::registry_auth;
 use super::service_image::{pin, platforms, platforms_of_copy};
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::{Api, convert};
-use crate::base::sync::Mutex;
-use crate::daemon::engine::Engine;
-use crate::logic::images::tags::{self as loaded_tags, Choice};
-use crate::logic::images::{ImageCopy, Survey, copies, pulled as pulled_tags};
-use crate::logic::manager::io::View;
-use crate::model::engine::task::{Platform, TaskSpec};
-use crate::model::host_error::{ErrorKind, HostError};
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::Distribution;
-use crate::model::service::Service;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::{Api, convert};
 
 /// Which images may replace the tag.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,7 +36,7 @@ enum Policy {
 
 /// The survey of the latest deploy, so that it asks the nodes once and not once for each service.
 #[derive(Default)]
-pub(in crate::api) struct LastSurvey(Mutex<(String, Arc<Survey>)>);
+pub(crate) struct LastSurvey(Mutex<(String, Arc<Survey>)>);
 
 impl LastSurvey {
     /// `deploy` is the client's ID for one command, or empty.

@@ -1,26 +1,27 @@
 //! Serves the project commands. `logic::project` decides.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_logic::data::Catalog;
+use skep_logic::manager::io::View;
+use skep_logic::project::Project;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::engine::project::{ProjectChange, RESTORED_SHARED_TAG};
+use skep_model::engine::project_backup::SavedService;
+use skep_model::engine::standby::StandbyRequest;
+use skep_model::engine::task::Placement;
+use skep_model::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
+use skep_model::project_record::{LABEL_RESTORED, RemovedService};
+use skep_model::update_labels::UpdateLabels;
+
 use super::deploy_plan::status;
 use super::project_record::edit;
 use super::{node, standby};
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::logic::data::Catalog;
-use crate::logic::manager::io::View;
-use crate::logic::project::Project;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::engine::project::{ProjectChange, RESTORED_SHARED_TAG};
-use crate::model::engine::project_backup::SavedService;
-use crate::model::engine::standby::StandbyRequest;
-use crate::model::engine::task::Placement;
-use crate::model::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
-use crate::model::project_record::{LABEL_RESTORED, RemovedService};
-use crate::model::update_labels::UpdateLabels;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 fn with_project<T>(
     view: &View,

@@ -1,13 +1,14 @@
 //! Keeps the files of Compose projects in the store. They may hold secrets, so only clients with full
 //! access reach them, and no worker receives them.
 
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::logic::manager::io::{Command, View};
-use crate::model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
-use crate::model::project_record::Folder;
+use skep_daemon::engine::Engine;
+use skep_logic::manager::io::{Command, View};
+use skep_model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
+use skep_model::project_record::Folder;
+
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /skep/project-files?name=NAME`. Without a name, it lists the projects.
 pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -42,7 +43,7 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     let payload = serde_json::to_vec(&project).map_err(|it| ApiError::invalid(it.to_string()))?;
     let old = view.project_files.iter().find(|it| it.name == name);
     if !project.files.is_empty() {
-        let old = old.and_then(|it| crate::api::request::decode_json(&it.payload).ok());
+        let old = old.and_then(|it| crate::request::decode_json(&it.payload).ok());
         record_folder(engine, &view, &name, &project, old.as_ref())?;
     }
     let command = match old {

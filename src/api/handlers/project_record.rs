@@ -1,19 +1,20 @@
 //! Reads and changes the record of a Compose project.
 
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::logic::manager::io::{Command, CommandError, View};
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::TaskSpec;
-use crate::model::project_record::{
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_logic::manager::io::{Command, CommandError, View};
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::task::TaskSpec;
+use skep_model::project_record::{
     HISTORY_LEVEL, History, LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted,
 };
-use crate::model::resource::Resource;
+use skep_model::resource::Resource;
+
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// How often a change starts again after a concurrent one. It then fails.
 const ATTEMPTS_MAX: usize = 8;

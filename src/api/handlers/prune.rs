@@ -6,18 +6,18 @@
 //! Docker, several `label!` filters keep only the objects that have all of those labels.
 
 use jiff::Timestamp;
+use skep_base::time::Wall;
+use skep_daemon::engine::Engine;
+use skep_model::engine::Labels;
+use skep_model::engine::disk_usage::{BuildPruneReport, ContainersPruneReport};
+use skep_model::event::{Event, Kind, Scope};
 
 use super::container;
 use super::image_filter::parse_time;
-use crate::api::errors::ApiError;
-use crate::api::query::Filters;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::time::Wall;
-use crate::daemon::engine::Engine;
-use crate::model::engine::Labels;
-use crate::model::engine::disk_usage::{BuildPruneReport, ContainersPruneReport};
-use crate::model::event::{Event, Kind, Scope};
+use crate::errors::ApiError;
+use crate::query::Filters;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// The filters of the endpoints for containers and networks.
 pub(super) const FILTERS: [&str; 3] = ["label", "label!", "until"];
@@ -94,7 +94,7 @@ pub(super) fn build_cache() -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::query::Query;
+    use crate::query::Query;
 
     #[test]
     fn labels_and_age_select_objects_as_in_docker() {

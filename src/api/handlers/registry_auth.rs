@@ -4,23 +4,24 @@
 //! services of one repository share a stored credential; other repositories of that registry can
 //! have their own.
 
+use skep_base::base64;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_logic::manager::io as manager;
+use skep_logic::manager::io::{Command, CommandError, View};
+use skep_model::engine::image::{AuthConfig, RegistryAuthResponse};
+use skep_model::engine::system::AuthResponse;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::reference::{Reference, registry_of};
+use skep_model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
+use skep_model::resource::Resource;
+use skep_model::security::registry_auth;
+use skep_model::security::registry_auth::{KIND, RegistryAuth};
+
 use super::image::reference;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::base64;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::logic::manager::io as manager;
-use crate::logic::manager::io::{Command, CommandError, View};
-use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
-use crate::model::engine::system::AuthResponse;
-use crate::model::host_error::ErrorKind;
-use crate::model::image::reference::{Reference, registry_of};
-use crate::model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
-use crate::model::resource::Resource;
-use crate::model::security::registry_auth;
-use crate::model::security::registry_auth::{KIND, RegistryAuth};
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
 pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAuth>, ApiError> {

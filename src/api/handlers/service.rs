@@ -1,24 +1,25 @@
 //! Service endpoints: list, inspect, create, update, remove.
 
+use skep_base::encoding::schema::required_level;
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::containers::check_task_spec;
+use skep_logic::manager::io as manager;
+use skep_logic::manager::io::{Command, View};
+use skep_logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
+use skep_model::engine::Created;
+use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::service::{Service, TaskSpec};
+
 use super::deploy_plan::update_warnings;
 use super::{registry_auth, service_data, service_image};
-use crate::api::Api;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::api::random_name;
-use crate::api::request::{ApiRequest, decode_json};
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::containers::check_task_spec;
-use crate::logic::manager::io as manager;
-use crate::logic::manager::io::{Command, View};
-use crate::logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
-use crate::model::encoding::schema::required_level;
-use crate::model::engine::Created;
-use crate::model::engine::service::{ServiceSpec, ServiceUpdateResponse};
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::service::{Service, TaskSpec};
+use crate::Api;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
+use crate::random_name;
+use crate::request::{ApiRequest, decode_json};
+use crate::respond::Reply;
 
 const FILTERS: [&str; 5] = ["id", "label", "mode", "name", "runtime"];
 
@@ -200,7 +201,7 @@ mod tests {
     #[test]
     fn an_update_may_keep_an_invalid_setting_but_not_add_one() {
         let [valid, invalid, other] = ["TERM", "NOPE", "OTHER"].map(|signal| {
-            let mut task = crate::model::fixture::service().spec.task;
+            let mut task = skep_model::fixture::service().spec.task;
             (task.container, task.log) = Default::default();
             task.container.stop_signal = signal.to_owned();
             task

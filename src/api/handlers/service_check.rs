@@ -2,19 +2,20 @@
 
 use std::borrow::Cow;
 
+use skep_base::id::ServiceId;
+use skep_daemon::engine::containers::check_task_spec;
+use skep_daemon::error::RequestError;
+use skep_logic::manager::io::View;
+use skep_logic::manager::preview;
+use skep_logic::volume_usage::start_first_warning;
+use skep_model::engine::service::{ServiceCheck, ServiceSpec};
+
 use super::{present_image, service_data, service_image};
-use crate::api::Api;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::ServiceId;
-use crate::daemon::engine::containers::check_task_spec;
-use crate::daemon::error::RequestError;
-use crate::logic::manager::io::View;
-use crate::logic::manager::preview;
-use crate::logic::volume_usage::start_first_warning;
-use crate::model::engine::service::{ServiceCheck, ServiceSpec};
+use crate::Api;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Treats the spec as an update if a service has its name, and otherwise as a new service. With
 /// `replace`, the client will remove that service first, so the mode may change. `removed` lists the

@@ -1,17 +1,18 @@
 //! Warns about data that a service does not keep: the paths that its image declares as `VOLUME`,
 //! and writable binds without a claim.
 
+use skep_logic::manager::io::View;
+use skep_logic::volume_usage::unclaimed_bind_warning;
+use skep_model::image::reference::Reference;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
+use skep_model::volume_copy::LEVEL;
+
 use super::registry_auth;
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::logic::manager::io::View;
-use crate::logic::volume_usage::unclaimed_bind_warning;
-use crate::model::image::reference::Reference;
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
-use crate::model::volume_copy::LEVEL;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
 
 /// The warnings for a service that is created, or updated from `current`.
 pub(super) fn warnings(

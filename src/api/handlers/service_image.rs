@@ -11,23 +11,24 @@
 
 use std::time::Instant;
 
-use crate::api::Api;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, TaskId};
-use crate::daemon::engine::Engine;
-use crate::logic::images::ImageCopy;
-use crate::logic::images::tags::{self as loaded_tags, Choice};
-use crate::logic::manager::io::View;
-use crate::model::compose_labels::mark_recreated;
-use crate::model::engine::task::{Platform, TaskSpec};
-use crate::model::image::record::ImageRecord;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::Distribution;
-use crate::model::node::NodeState;
-use crate::model::service::Service;
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
+use skep_daemon::engine::Engine;
+use skep_logic::images::ImageCopy;
+use skep_logic::images::tags::{self as loaded_tags, Choice};
+use skep_logic::manager::io::View;
+use skep_model::compose_labels::mark_recreated;
+use skep_model::engine::task::{Platform, TaskSpec};
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::Distribution;
+use skep_model::node::NodeState;
+use skep_model::service::Service;
+
+use crate::Api;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
 
 /// Why the client has sent a tag without a digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -295,8 +296,9 @@ fn force_update_if_image_changed(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::image::digest::Digest;
+
     use super::*;
-    use crate::model::image::digest::Digest;
 
     fn image(id: u8, year: u32) -> ImageRecord {
         ImageRecord {
@@ -305,7 +307,7 @@ mod tests {
             repo_digests: Vec::new(),
             created: format!("{year}-01-01T00:00:00Z"),
             size: 0,
-            platform: crate::model::image::platform::Platform::linux("amd64", ""),
+            platform: skep_model::image::platform::Platform::linux("amd64", ""),
             config: Default::default(),
             layers: Vec::new(),
         }

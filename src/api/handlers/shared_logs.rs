@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::model::protocol::peer::TaskLine;
-use crate::model::task::Task;
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_model::protocol::peer::TaskLine;
+use skep_model::task::Task;
 
 /// The progress of one stream, by the task through which it reads each container's log.
 #[derive(Default)]

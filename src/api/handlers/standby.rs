@@ -1,30 +1,31 @@
 //! Lists and changes standby copies, and serves the restore points of this node.
 
-use super::deploy_plan::status;
-use super::{node, volume};
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::base::units::human_size_3;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::logic::data::Catalog;
-use crate::logic::manager::io::{Command, CommandError, View};
-use crate::logic::standby::io::Status;
-use crate::logic::standby::lease::failover_obstacle;
-use crate::logic::standby::request::add_command;
-use crate::model::engine::standby as json;
-use crate::model::engine::state::StandbyState;
-use crate::model::node::NodeState;
-use crate::model::standby::{
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_base::units::human_size_3;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_logic::data::Catalog;
+use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::standby::io::Status;
+use skep_logic::standby::lease::failover_obstacle;
+use skep_logic::standby::request::add_command;
+use skep_model::engine::standby as json;
+use skep_model::engine::state::StandbyState;
+use skep_model::node::NodeState;
+use skep_model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
     Settings, Standby, StandbyCommand, Summary,
 };
-use crate::model::status::CANCELLED;
-use crate::model::update_labels::POINT_REQUEST;
-use crate::model::volume::describe;
+use skep_model::status::CANCELLED;
+use skep_model::update_labels::POINT_REQUEST;
+use skep_model::volume::describe;
+
+use super::deploy_plan::status;
+use super::{node, volume};
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Daily writes that add up to 11 TB in three years, which an ordinary SD card may not survive.
 const WEAR_DAILY_BYTES: u64 = 10_000_000_000;

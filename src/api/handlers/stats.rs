@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use skep_base::id::TaskId;
+use skep_model::engine::stats::Stats;
+
 use super::container;
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::{Reply, StreamWriter};
-use crate::base::id::TaskId;
-use crate::model::engine::stats::Stats;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::{Reply, StreamWriter};
 
 /// Time between samples, as in Docker.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,21 +1,23 @@
 //! The `/swarm` endpoints: inspect, `init`, `join`, `update`, `unlock`, `unlockkey`, `leave`.
 
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::time::Span;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
-use crate::logic::manager::io::{Command, CommandError};
-use crate::model::cluster::{BootstrapOptions, ClusterSpec, FEATURE_LEVEL};
-use crate::model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::engine::swarm as json;
-use crate::model::network::{Subnet, SubnetError};
-use crate::model::node::{Availability, Role};
-use crate::model::security::unlock_key::BadUnlockKey;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::time::Span;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use skep_logic::manager::io::{Command, CommandError};
+use skep_model::cluster::{BootstrapOptions, ClusterSpec};
+use skep_model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::engine::swarm as json;
+use skep_model::network::{Subnet, SubnetError};
+use skep_model::node::{Availability, Role};
+use skep_model::security::unlock_key::BadUnlockKey;
+
+use crate::convert;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Maximum attempts at a CA or token change that conflicts with the steps of a root rotation.
 const TRUST_ATTEMPTS_MAX: u32 = 5;

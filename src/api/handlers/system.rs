@@ -1,28 +1,29 @@
 //! System endpoints: `_ping`, `version`, `info`, `shutdown`.
 
-use super::container;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::query::Query;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::api::version::{API_VERSION, API_VERSION_MIN};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::membership::NodeAddresses;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::daemon::node_info::HostInfo;
-use crate::logic::manager::io::{CommandError, View};
-use crate::logic::volume_usage::problems;
-use crate::model::engine::Labels;
-use crate::model::engine::state::Membership;
-use crate::model::engine::system::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::membership::NodeAddresses;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_daemon::node_info::HostInfo;
+use skep_logic::manager::io::{CommandError, View};
+use skep_logic::volume_usage::problems;
+use skep_model::engine::Labels;
+use skep_model::engine::state::Membership;
+use skep_model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
     SwarmInfo, SystemVersion,
 };
-use crate::model::protocol::peer::ManagerAddress;
+use skep_model::protocol::peer::ManagerAddress;
+
+use super::container;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::query::Query;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
+use crate::version::{API_VERSION, API_VERSION_MIN};
 
 /// The default registry for image names without a host.
 const INDEX_SERVER: &str = "https://index.docker.io/v1/";

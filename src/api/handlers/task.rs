@@ -2,20 +2,21 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, ServiceId};
+use skep_logic::manager::io::View;
+use skep_model::node::NodeState;
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+
 use super::{node, service};
-use crate::api::Api;
-use crate::api::convert;
-use crate::api::errors::ApiError;
-use crate::api::lookup::{Candidate, find};
-use crate::api::query::Filters;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, ServiceId};
-use crate::logic::manager::io::View;
-use crate::model::node::NodeState;
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
+use crate::Api;
+use crate::convert;
+use crate::errors::ApiError;
+use crate::lookup::{Candidate, find};
+use crate::query::Filters;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 8] =
     ["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];

@@ -1,11 +1,12 @@
-//! `/skep/upgrade`, which [`crate::model::engine::upgrade`] describes.
+//! `/skep/upgrade`, which [`skep_model::engine::upgrade`] describes.
 
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::upgrade::ReleaseFile;
-use crate::daemon::error::RequestError;
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::upgrade::ReleaseFile;
+use skep_daemon::error::RequestError;
+
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 pub(super) fn handle(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let upgrader = engine.upgrader().ok_or_else(ApiError::page_not_found)?;

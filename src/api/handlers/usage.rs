@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use skep_daemon::engine::Engine;
+use skep_model::engine::usage::ContainerUsage;
+use skep_model::task::Task;
+
 use super::container::{self, Container};
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::model::engine::usage::ContainerUsage;
-use crate::model::task::Task;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /skep/usage`.
 pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
@@ -21,7 +22,7 @@ pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply
 }
 
 /// The tasks that run on this node, with their usage. Empty outside a swarm.
-pub(in crate::api) fn containers(
+pub(crate) fn containers(
     engine: &dyn Engine,
     node_memory: u64,
 ) -> Result<Vec<(Arc<Task>, ContainerUsage)>, ApiError> {

@@ -5,21 +5,22 @@
 //! service names, on all nodes and for all slots. The filter `dangling=true` follows the same rule.
 //! Both need a manager's response: without one, a prune removes nothing and reports the cause.
 
+use skep_base::collections::BTreeSet;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_logic::volume_usage;
+use skep_model::engine::volume as json;
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::local_volume::Volume;
+use skep_model::volume::is_anonymous;
+
 use super::container;
 use super::prune::{self, PruneFilter};
 use super::volume_elsewhere;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::collections::BTreeSet;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::logic::volume_usage;
-use crate::model::engine::volume as json;
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::local_volume::Volume;
-use crate::model::volume::is_anonymous;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 const FILTERS: [&str; 4] = ["dangling", "driver", "label", "name"];
 const PRUNE_FILTERS: [&str; 3] = ["all", "label", "label!"];

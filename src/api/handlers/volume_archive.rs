@@ -10,21 +10,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_archive::{ArchiveError, Backup, descriptor_path, find_directories};
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::volumes::{Export, ImportMode};
+use skep_model::engine::project_backup::{MANIFEST, is_directory_name};
+use skep_model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
+use skep_model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER, EXPORT_SIZES_HEADER};
+use skep_model::volume::is_bind;
+use skep_model::volume_move::GROUP_MAX;
+
 use super::{container, volume};
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::{Reply, StreamWriter};
-use crate::archive::{ArchiveError, Backup, descriptor_path, find_directories};
-use crate::daemon::engine::Engine;
-use crate::daemon::engine::volumes::{Export, ImportMode};
-use crate::model::engine::project_backup::{MANIFEST, is_directory_name};
-use crate::model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
-use crate::model::engine::volume::{
-    EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER, EXPORT_SIZES_HEADER,
-};
-use crate::model::volume::is_bind;
-use crate::model::volume_move::GROUP_MAX;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::{Reply, StreamWriter};
 
 /// How often a running export renews its pause.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,14 +5,15 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::daemon::engine::Engine;
-use crate::daemon::handle::SwarmState;
-use crate::logic::manager::io::View;
-use crate::logic::volume_usage::{self, VolumeCopy, removal};
-use crate::model::engine::volume::{STATUS_NODE, Volume};
-use crate::model::node::NodeState;
+use skep_daemon::engine::Engine;
+use skep_daemon::handle::SwarmState;
+use skep_logic::manager::io::View;
+use skep_logic::volume_usage::{self, VolumeCopy, removal};
+use skep_model::engine::volume::{STATUS_NODE, Volume};
+use skep_model::node::NodeState;
+
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
 
 /// skep's CLIs below this feature level send the same request for `--node self` as without it.
 const CLIENT_LEVEL: u32 = 11;

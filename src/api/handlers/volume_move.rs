@@ -1,18 +1,19 @@
 //! Starts, lists and cancels volume moves.
 
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::volume_moves;
+use skep_logic::volume_moves::io::Progress;
+use skep_model::engine::volume as json;
+use skep_model::local_data::overlaps;
+use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
+
 use super::node;
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::logic::manager::io::{Command, CommandError, View};
-use crate::logic::volume_moves;
-use crate::logic::volume_moves::io::Progress;
-use crate::model::engine::volume as json;
-use crate::model::local_data::overlaps;
-use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /skep/volume-moves`.
 pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {

@@ -1,12 +1,13 @@
 //! The metrics that only managers report: Raft, nodes and services.
 
+use skep_daemon::status::ManagerStatus;
+use skep_logic::manager::io::View;
+use skep_model::engine::standby::Standby;
+use skep_model::node::{Availability, NodeState, Role};
+use skep_model::service::Service;
+
 use super::text::{Exposition, seconds};
-use crate::api::convert;
-use crate::daemon::status::ManagerStatus;
-use crate::logic::manager::io::View;
-use crate::model::engine::standby::Standby;
-use crate::model::node::{Availability, NodeState, Role};
-use crate::model::service::Service;
+use crate::convert;
 
 pub(super) fn write(out: &mut Exposition, manager: &ManagerStatus) {
     let view = &manager.view;

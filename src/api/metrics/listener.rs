@@ -10,14 +10,14 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use async_io::{Async, Timer};
+use skep_base::http_request::{Head, HeadError};
+use skep_daemon::engine::Engine;
 use smol::future;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 use smol::{LocalExecutor, Task};
 
 use super::{CONTENT_TYPE, collect};
-use crate::api::front::timeout_at;
-use crate::base::http_request::{Head, HeadError};
-use crate::daemon::engine::Engine;
+use crate::front::timeout_at;
 
 /// At this limit, a new connection closes the oldest one.
 const CONNECTIONS_MAX: usize = 32;

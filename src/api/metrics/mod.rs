@@ -10,12 +10,13 @@ mod node;
 mod proxy;
 mod text;
 
+use skep_daemon::engine::Engine;
+use skep_daemon::handle::SwarmState;
+
 use self::text::Exposition;
 use super::errors::ApiError;
 use super::handlers::usage;
 use super::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::handle::SwarmState;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 

@@ -6,13 +6,14 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::time::Wall;
+use skep_daemon::handle::SwarmState;
+use skep_model::engine::usage::{ContainerUsage, NodeUsage};
+use skep_model::node::NodeDescription;
+use skep_model::task::Task;
+
 use super::text::{Exposition, seconds};
-use crate::base::collections::BTreeMap;
-use crate::base::time::Wall;
-use crate::daemon::handle::SwarmState;
-use crate::model::engine::usage::{ContainerUsage, NodeUsage};
-use crate::model::node::NodeDescription;
-use crate::model::task::Task;
 
 /// A metric's name, its help text and how to read its value.
 type TaskMetric = (&'static str, &'static str, fn(&ContainerUsage) -> String);

@@ -1,7 +1,8 @@
 //! The metrics of this node's proxy.
 
+use skep_model::protocol::control::{DataplaneStats, PeerStats, RouteStats};
+
 use super::text::Exposition;
-use crate::model::protocol::control::{DataplaneStats, PeerStats, RouteStats};
 
 /// A metric's name, its help text and how to read its value.
 type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
@@ -50,8 +51,9 @@ pub(super) fn write(out: &mut Exposition, stats: &DataplaneStats) {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::NodeId;
+
     use super::*;
-    use crate::base::id::NodeId;
 
     #[test]
     fn metric_has_help_type_and_one_line_per_sample() {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{BTreeMap, BTreeSet};
-use crate::base::rng::Rng;
+use crate::rng::Rng;
 
 type Maps = (BTreeMap<u64, u64>, reference::BTreeMap<u64, u64>);
 

@@ -58,7 +58,7 @@ thread_local! {
 pub struct Since<const LEVEL: u32, const ADVISORY: bool = false>;
 
 /// A field added at `LEVEL` that only informs. It is left out for readers below that level.
-pub(crate) type Advisory<const LEVEL: u32> = Since<LEVEL, true>;
+pub type Advisory<const LEVEL: u32> = Since<LEVEL, true>;
 
 impl<const LEVEL: u32, const ADVISORY: bool> Since<LEVEL, ADVISORY> {
     /// Writes the field, or nothing below its level.

@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::schema::{self, BASE_LEVEL, Encoded};
-use crate::base::id::NodeId;
-use crate::model::cluster::FEATURE_LEVEL;
+use crate::encoding::FEATURE_LEVEL;
+use crate::id::NodeId;
 
 /// Bytes before the payload: kind (2), version (2), length (4), little endian.
 pub const HEADER_BYTES: usize = 8;
@@ -33,7 +33,7 @@ pub struct Kind(pub u16);
 impl Kind {
     // 1–63: records of the log.
     /// [`Entry`].
-    pub(crate) const ENTRY: Self = Self(1);
+    pub const ENTRY: Self = Self(1);
     /// [`HardState`].
     pub(crate) const HARD_STATE: Self = Self(2);
     /// [`LogRecord::SnapshotMark`].
@@ -105,49 +105,49 @@ impl Kind {
     /// A snapshot of the store.
     pub const STORE_SNAPSHOT: Self = Self(193);
     /// A Raft message.
-    pub(crate) const RAFT_MESSAGE: Self = Self(194);
+    pub const RAFT_MESSAGE: Self = Self(194);
     /// A no-op entry.
-    pub(crate) const RAFT_NOOP: Self = Self(195);
+    pub const RAFT_NOOP: Self = Self(195);
     /// A membership entry.
-    pub(crate) const RAFT_MEMBERS: Self = Self(196);
+    pub const RAFT_MEMBERS: Self = Self(196);
     /// A store snapshot with its membership.
-    pub(crate) const RAFT_SNAPSHOT: Self = Self(197);
+    pub const RAFT_SNAPSHOT: Self = Self(197);
     /// A command that a manager forwards to the leader.
     pub const COMMAND: Self = Self(198);
     /// The leader's response.
-    pub(crate) const COMMAND_RESPONSE: Self = Self(199);
+    pub const COMMAND_RESPONSE: Self = Self(199);
     /// A worker's assignments.
-    pub(crate) const ASSIGNMENTS: Self = Self(200);
+    pub const ASSIGNMENTS: Self = Self(200);
     /// A worker's status report.
-    pub(crate) const REPORT: Self = Self(201);
+    pub const REPORT: Self = Self(201);
     /// A node's description.
-    pub(crate) const DESCRIPTION: Self = Self(202);
+    pub const DESCRIPTION: Self = Self(202);
     /// Service mesh data for a node.
     pub const MESH: Self = Self(206);
     /// Root, secrets and keys of the cluster.
-    pub(crate) const CLUSTER_TRUST: Self = Self(203);
+    pub const CLUSTER_TRUST: Self = Self(203);
     /// The autolock key.
-    pub(crate) const AUTOLOCK: Self = Self(204);
+    pub const AUTOLOCK: Self = Self(204);
     /// The workers' reporting interval.
-    pub(crate) const DISPATCHER: Self = Self(205);
+    pub const DISPATCHER: Self = Self(205);
     /// The nodes that hold a volume.
-    pub(crate) const VOLUME_RECORD: Self = Self(207);
+    pub const VOLUME_RECORD: Self = Self(207);
     /// The credentials for one image repository.
-    pub(crate) const REGISTRY_AUTH: Self = Self(208);
+    pub const REGISTRY_AUTH: Self = Self(208);
     /// The digests of tags that the leader has resolved.
-    pub(crate) const IMAGE_TAGS: Self = Self(220);
+    pub const IMAGE_TAGS: Self = Self(220);
     /// What outlives the services of a Compose project.
-    pub(crate) const PROJECT_RECORD: Self = Self(221);
+    pub const PROJECT_RECORD: Self = Self(221);
     /// The progress of a restore from a backup.
-    pub(crate) const RESTORE_RECORD: Self = Self(230);
+    pub const RESTORE_RECORD: Self = Self(230);
     /// What a node runs, for the leader of a restored cluster.
-    pub(crate) const LOCAL_STATE: Self = Self(231);
+    pub const LOCAL_STATE: Self = Self(231);
     /// The highest fences that a store can have sent to absent nodes.
-    pub(crate) const FENCE_RECORD: Self = Self(232);
+    pub const FENCE_RECORD: Self = Self(232);
     /// A move of volumes between nodes.
-    pub(crate) const VOLUME_MOVE: Self = Self(215);
+    pub const VOLUME_MOVE: Self = Self(215);
     /// A standby copy of a group of volumes.
-    pub(crate) const STANDBY: Self = Self(216);
+    pub const STANDBY: Self = Self(216);
     /// The virtual IPs of the services on a node's networks.
     pub const VIRTUAL_IPS: Self = Self(221);
     // 256–: frames between nodes, which `model/protocol/peer/message.rs` declares.
@@ -200,7 +200,7 @@ pub enum WireError {
 
 /// Appends one frame for local storage to `out`; leaves `out` as it was on an error. Advisory fields
 /// do not raise its level, so they never prevent a rollback.
-pub fn encode_into<T: Serialize + ?Sized>(
+pub(crate) fn encode_into<T: Serialize + ?Sized>(
     kind: Kind,
     version: u16,
     value: &T,
@@ -214,7 +214,7 @@ pub fn encode_into<T: Serialize + ?Sized>(
 
 /// Appends one frame that a reader at feature level `level` can decode; leaves `out` as it was on an
 /// error.
-pub(crate) fn encode_for<T: Serialize + ?Sized>(
+pub fn encode_for<T: Serialize + ?Sized>(
     level: u32,
     kind: Kind,
     version: u16,
@@ -229,7 +229,7 @@ pub(crate) fn encode_for<T: Serialize + ?Sized>(
 }
 
 /// Checks that a reader at level `supported` can decode data of level `needed`.
-pub(crate) const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
+pub const fn check_level(needed: u32, supported: u32) -> Result<(), WireError> {
     if needed > supported { Err(WireError::Level { needed, supported }) } else { Ok(()) }
 }
 
@@ -293,6 +293,26 @@ pub fn split(bytes: &[u8], limit: usize) -> Result<(Frame<'_>, &[u8]), WireError
     let (payload, rest) =
         rest.split_at_checked(length).ok_or_else(|| short(HEADER_BYTES + length))?;
     Ok((Frame { kind, version, payload }, rest))
+}
+
+/// Bytes that cannot be read, or a value that cannot be written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CodecError {
+    /// The envelope or its payload is invalid.
+    #[error(transparent)]
+    Wire(WireError),
+    /// Something follows the envelope.
+    #[error("{0} trailing bytes")]
+    TrailingBytes(usize),
+}
+
+/// Parses `bytes` as exactly one frame.
+///
+/// # Errors
+/// When it is longer than `limit`, damaged, or something follows it.
+pub fn parse_frame(bytes: &[u8], limit: usize) -> Result<Frame<'_>, CodecError> {
+    let (frame, rest) = split(bytes, limit).map_err(CodecError::Wire)?;
+    if rest.is_empty() { Ok(frame) } else { Err(CodecError::TrailingBytes(rest.len())) }
 }
 
 impl<'a> Frame<'a> {

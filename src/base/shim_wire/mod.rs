@@ -22,7 +22,7 @@ pub const OUTPUT_FIFOS: [&str; 2] = ["stdout", "stderr"];
 pub const PACKET_BYTES_MAX: usize = HEAD_BYTES + STATE_BYTES;
 
 /// Maximum length of the error text in a packet. Longer text is truncated.
-pub const TEXT_BYTES_MAX: usize = 384;
+pub(crate) const TEXT_BYTES_MAX: usize = 384;
 
 /// The length of an exit record on disk.
 pub const RECORD_BYTES: usize = 64;

@@ -65,7 +65,7 @@ fn golden_bytes_of_version_one() {
         assert_eq!(decode_lease(&encode_lease(until)), Some(until));
         out += &format!("lease until {until}\n{}\n", hex(&encode_lease(until)));
     }
-    expect_test::expect_file!["../../../../tests/data/wire/shim-v1.txt"].assert_eq(&out);
+    expect_test::expect_file!["../../../tests/data/wire/shim-v1.txt"].assert_eq(&out);
 }
 
 #[test]

@@ -6,12 +6,12 @@
 //! validated here so that errors name the flag as Docker does; argh only sees valid input.
 
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
+use skep_base::collections::BTreeMap;
+use skep_base::nearest;
 
 use super::docker::{self, Rule};
-use crate::base::collections::BTreeMap;
-use crate::base::nearest;
-use crate::cli::manual;
-use crate::cli::parse;
+use crate::manual;
+use crate::parse;
 
 /// A command line that argh understands.
 #[derive(Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use argh::{ArgsInfo, FromArgs};
 use super::compose_containers as containers;
 use super::compose_data as data;
 use super::flatten::flatten;
-use crate::cli::parse::value;
+use crate::parse::value;
 
 /// Run the application of a Compose file
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -2,7 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-use crate::cli::parse::value;
+use crate::parse::value;
 
 /// Connect this terminal to a running service
 #[derive(Debug, FromArgs, ArgsInfo)]

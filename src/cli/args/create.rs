@@ -1,16 +1,16 @@
 //! The flags of `service create`.
 
 use argh::{ArgsInfo, FromArgs};
+use skep_model::engine::container_spec::{DeviceMapping, Mount, Ulimit};
+use skep_model::engine::service::PortConfig;
+use skep_model::engine::task::NetworkAttachmentConfig;
 
 use super::flatten::flatten;
 use super::run_flags::RunFlags;
 use super::service_flags::{HealthFlags, ServiceFlags};
-use crate::cli::parse::file_ref::{self, FileFlag};
-use crate::cli::parse::value;
-use crate::cli::parse::{device, mount, network, port, tmpfs};
-use crate::model::engine::container_spec::{DeviceMapping, Mount, Ulimit};
-use crate::model::engine::service::PortConfig;
-use crate::model::engine::task::NetworkAttachmentConfig;
+use crate::parse::file_ref::{self, FileFlag};
+use crate::parse::value;
+use crate::parse::{device, mount, network, port, tmpfs};
 
 flatten! {
     /// All arguments of `service create`.

@@ -124,8 +124,8 @@ mod tests {
     use argh::ArgsInfo;
 
     use super::*;
-    use crate::cli::args::Skep;
-    use crate::cli::args::argv::{EarlyExit, normalise};
+    use crate::args::Skep;
+    use crate::args::argv::{EarlyExit, normalise};
 
     fn parse(line: &str) -> Result<String, EarlyExit> {
         let args = Vec::from_iter(line.split_whitespace().map(str::to_owned));

@@ -31,13 +31,13 @@ macro_rules! flatten {
         impl argh::ArgsInfo for $name {
             fn get_args_info() -> argh::CommandInfoWithArgs {
                 let shared = [$(<$shared>::get_args_info().flags),+];
-                $crate::cli::args::flatten::merge(<$own>::get_args_info(), &shared)
+                $crate::args::flatten::merge(<$own>::get_args_info(), &shared)
             }
         }
 
         impl argh::FromArgs for $name {
             fn from_args(name: &[&str], args: &[&str]) -> Result<Self, argh::EarlyExit> {
-                use $crate::cli::args::flatten::take;
+                use $crate::args::flatten::take;
                 let (mut args, all) = (args.to_vec(), Self::get_args_info().flags);
                 $(
                     let taken = take(&mut args, all, <$shared>::get_args_info().flags);

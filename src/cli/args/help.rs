@@ -4,8 +4,8 @@ use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind};
 
 use super::argv::{self, CommandContext, EarlyExit, full_command};
 use super::docker;
-use crate::cli::manual;
-use crate::cli::text::capitalize;
+use crate::manual;
+use crate::text::capitalize;
 
 /// The top-level commands by task.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -233,7 +233,7 @@ mod tests {
     use argh::ArgsInfo;
 
     use super::*;
-    use crate::cli::args::Skep;
+    use crate::args::Skep;
 
     #[test]
     fn each_command_is_in_one_group() {

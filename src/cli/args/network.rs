@@ -3,7 +3,7 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::group::command_group;
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage networks

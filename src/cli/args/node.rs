@@ -5,7 +5,7 @@ use argh::{ArgsInfo, FromArgs};
 use super::flatten::flatten;
 use super::group::command_group;
 use super::task_list::TaskListFlags;
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage Swarm nodes

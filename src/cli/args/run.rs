@@ -3,7 +3,7 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::flatten::flatten;
-use crate::cli::parse::value;
+use crate::parse::value;
 
 flatten! {
     /// All arguments of `container run`.

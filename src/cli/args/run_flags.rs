@@ -3,10 +3,10 @@
 use std::fmt::{self, Write};
 
 use argh::{ArgsInfo, FromArgs};
+use skep_base::units::bytes_size;
+use skep_model::engine::container_spec::{ContainerSpec, Privileges};
 
-use crate::base::units::bytes_size;
-use crate::cli::parse::value;
-use crate::model::engine::container_spec::{ContainerSpec, Privileges};
+use crate::parse::value;
 
 /// The flags that are the same for `service create` and `service update`.
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -7,7 +7,7 @@ use super::flatten::flatten;
 use super::group::command_group;
 use super::task_list::TaskListFlags;
 use super::update::Update;
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage Swarm services

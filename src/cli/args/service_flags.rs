@@ -2,8 +2,8 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-use crate::cli::parse::value;
-use crate::cli::parse::words::{self, Words};
+use crate::parse::value;
+use crate::parse::words::{self, Words};
 
 /// The general flags.
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -1,12 +1,12 @@
 //! `stack …`.
 
 use argh::{ArgsInfo, FromArgs};
+use skep_compose::stack::ResolveImage;
 
 use super::flatten::flatten;
 use super::group::command_group;
 use super::task_list::TaskListFlags;
-use crate::cli::parse::value::{self, Filter};
-use crate::compose::stack::ResolveImage;
+use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage stacks

@@ -4,7 +4,7 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::flatten::flatten;
 use super::group::command_group;
-use crate::cli::parse::value;
+use crate::parse::value;
 
 command_group! {
     /// Manage the copies of volumes that other nodes keep

@@ -1,8 +1,9 @@
 //! `ca`, `init`, `join`, `join-token`, `leave`, `unlock`, `unlock-key`, `update` and their Docker names
 //! below `swarm`.
 
-use super::group::command_group;
 use argh::{ArgsInfo, FromArgs};
+
+use super::group::command_group;
 
 command_group! {
     /// Manage Swarm
@@ -36,7 +37,7 @@ pub struct Init {
     #[argh(option, arg_name = "ipNetSlice")]
     pub default_addr_pool: Vec<String>,
     /// default address pool subnet mask length (default 24)
-    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub default_addr_pool_mask_length: Option<u64>,
     /// directory of the daemon's persistent state, when init starts it (default: from
     /// daemon.json, or "/var/lib/skep")
@@ -46,11 +47,11 @@ pub struct Init {
     #[argh(option, arg_name = "string")]
     pub exec_root: Option<String>,
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
-    #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
+    #[argh(option, arg_name = "duration", from_str_fn(crate::parse::value::duration))]
     pub cert_expiry: Option<i64>,
     /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); a node's tasks are rescheduled
     /// after three missed heartbeats
-    #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
+    #[argh(option, arg_name = "duration", from_str_fn(crate::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
     /// create a new cluster from the current state
     #[argh(switch)]
@@ -59,16 +60,16 @@ pub struct Init {
     #[argh(option, arg_name = "node-addr")]
     pub listen_addr: Option<String>,
     /// number of additional Raft snapshots to retain (stored, but has no effect)
-    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub max_snapshots: Option<u64>,
     /// rebalance running tasks when nodes join or change
     #[argh(switch)]
     pub rebalance: bool,
     /// number of log entries between Raft snapshots (stored, but has no effect)
-    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub snapshot_interval: Option<u64>,
     /// task history retention limit (default 5)
-    #[argh(option, arg_name = "int", from_str_fn(crate::cli::parse::value::int))]
+    #[argh(option, arg_name = "int", from_str_fn(crate::parse::value::int))]
     pub task_history_limit: Option<i64>,
 }
 
@@ -77,7 +78,7 @@ pub struct Init {
 #[argh(subcommand, name = "ca")]
 pub struct Ca {
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
-    #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
+    #[argh(option, arg_name = "duration", from_str_fn(crate::parse::value::duration))]
     pub cert_expiry: Option<i64>,
     /// exit immediately instead of waiting for the root rotation to converge
     #[argh(switch, short = 'd')]
@@ -170,28 +171,28 @@ pub struct UnlockKey {
 #[argh(subcommand, name = "update")]
 pub struct Update {
     /// change manager autolocking setting (true|false)
-    #[argh(option, arg_name = "bool", from_str_fn(crate::cli::parse::value::boolean))]
+    #[argh(option, arg_name = "bool", from_str_fn(crate::parse::value::boolean))]
     pub autolock: Option<bool>,
     /// validity period for node certificates (ns|us|ms|s|m|h) (default 2160h0m0s)
-    #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
+    #[argh(option, arg_name = "duration", from_str_fn(crate::parse::value::duration))]
     pub cert_expiry: Option<i64>,
     /// dispatcher heartbeat period (ns|us|ms|s|m|h) (default 400ms); a node's tasks are rescheduled
     /// after three missed heartbeats
-    #[argh(option, arg_name = "duration", from_str_fn(crate::cli::parse::value::duration))]
+    #[argh(option, arg_name = "duration", from_str_fn(crate::parse::value::duration))]
     pub dispatcher_heartbeat: Option<i64>,
     /// unused IPv4 address that one healthy node on its subnet holds at a time, or "none"
     #[argh(option, arg_name = "ip")]
     pub floating_ip: Option<String>,
     /// number of additional Raft snapshots to retain (stored, but has no effect)
-    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub max_snapshots: Option<u64>,
     /// rebalance running tasks when nodes join or change (true|false)
-    #[argh(option, arg_name = "bool", from_str_fn(crate::cli::parse::value::boolean))]
+    #[argh(option, arg_name = "bool", from_str_fn(crate::parse::value::boolean))]
     pub rebalance: Option<bool>,
     /// number of log entries between Raft snapshots (stored, but has no effect)
-    #[argh(option, arg_name = "uint", from_str_fn(crate::cli::parse::value::uint))]
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub snapshot_interval: Option<u64>,
     /// task history retention limit (default 5)
-    #[argh(option, arg_name = "int", from_str_fn(crate::cli::parse::value::int))]
+    #[argh(option, arg_name = "int", from_str_fn(crate::parse::value::int))]
     pub task_history_limit: Option<i64>,
 }

@@ -3,7 +3,7 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::group::command_group;
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 /// Start the daemon in the foreground
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -2,7 +2,7 @@
 
 use argh::{ArgsInfo, FromArgs};
 
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 /// Selects and formats tasks.
 #[derive(Debug, FromArgs, ArgsInfo)]

@@ -4,7 +4,7 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::group::command_group;
 use super::standby::{History, Promote, Restore, Standby};
-use crate::cli::parse::value::{self, Filter};
+use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage volumes

@@ -12,15 +12,15 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use skep_model::engine::exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
+use skep_model::engine::stream::{FRAME_HEADER, StdStream};
 
 use super::Hangup;
-use crate::cli::args::exec::Exec;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::environment;
-use crate::model::engine::exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
-use crate::model::engine::stream::{FRAME_HEADER, StdStream};
+use crate::args::exec::Exec;
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::input::environment;
 
 /// Size of the copy buffer.
 const COPY_BUFFER_BYTES: usize = 32 << 10;

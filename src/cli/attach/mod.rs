@@ -3,12 +3,13 @@
 pub(crate) mod exec;
 pub(crate) mod signals;
 
-use crate::cli::args::container::Attach;
-use crate::cli::args::exec::Exec;
-use crate::cli::client::container_path;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::container::ContainerInspect;
+use skep_model::engine::container::ContainerInspect;
+
+use crate::args::container::Attach;
+use crate::args::exec::Exec;
+use crate::client::container_path;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// What the program learns when this command's terminal closes.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::Hangup;
-use crate::cli::client::Client;
-use crate::cli::error::{CliError, ignore_output_errors, report};
+use crate::client::Client;
+use crate::error::{CliError, ignore_output_errors, report};
 
 /// The shell's exit status after Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;

@@ -1,15 +1,16 @@
 //! Asks nodes what they have at host paths and in volumes.
 
+use skep_base::collections::BTreeMap;
+use skep_base::units::human_size_3;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::swarm::Swarm;
+use skep_model::engine::volume::{DataStatus, EXPORT_SIZES_HEADER, FreeSpace};
+use skep_model::node::NodeState;
+
 use super::nodes::{NodeClient, request_all};
 use super::{Client, Payload, encode};
-use crate::base::collections::BTreeMap;
-use crate::base::units::human_size_3;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::node::Node;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::swarm::Swarm;
-use crate::model::engine::volume::{DataStatus, EXPORT_SIZES_HEADER, FreeSpace};
-use crate::model::node::NodeState;
+use crate::error::{CliError, plain};
 
 /// Longer than a node waits for a file system that hangs.
 const TIMEOUT_SECS: u64 = 8;

@@ -7,8 +7,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cli::error::{CliError, error_line};
-use crate::model::error_code::ErrorCode;
+use skep_model::error_code::ErrorCode;
+
+use crate::error::{CliError, error_line};
 
 /// The paths at which a successful request proves that there is a leader.
 const LEADER_PATHS: [&str; 7] = [

@@ -7,8 +7,8 @@
 pub(crate) mod data;
 mod leader_wait;
 pub(crate) mod nodes;
-pub mod project;
-pub mod query;
+pub(crate) mod project;
+pub(crate) mod query;
 pub(crate) mod services;
 mod ssh;
 mod ssh_session;
@@ -22,6 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::engine::ErrorBody;
+use skep_model::engine::reflect::Reflect;
+use skep_model::engine::system::Info;
+use skep_model::engine::task::LOCAL_VIEW_HEADER;
+use skep_model::error_code::{self, ErrorCode};
+use skep_os::http_client::{self, SendError};
+pub(crate) use skep_os::http_client::{Body, encode};
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 
@@ -29,15 +37,7 @@ use self::leader_wait::LeaderWait;
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
 use super::error::CliError;
-use crate::cli::json;
-use crate::http_client::{self, SendError};
-pub(crate) use crate::http_client::{Body, encode};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::engine::ErrorBody;
-use crate::model::engine::reflect::Reflect;
-use crate::model::engine::system::Info;
-use crate::model::engine::task::LOCAL_VIEW_HEADER;
-use crate::model::error_code::{self, ErrorCode};
+use crate::json;
 
 /// The Engine API version that the client requests.
 pub(crate) const API_VERSION: &str = "1.51";
@@ -53,7 +53,7 @@ const RESPONSE_TIMEOUT_SECS: u64 = 300;
 
 /// A client for one daemon socket.
 #[derive(Clone)]
-pub struct Client {
+pub(crate) struct Client {
     host: String,
     transport: Transport,
     /// The value of the `X-Registry-Auth` header.
@@ -88,7 +88,7 @@ impl Transport {
 impl_debug!(Client { host, .. });
 
 /// A request body.
-pub enum Payload<'a> {
+pub(crate) enum Payload<'a> {
     None,
     /// JSON text.
     Json(Vec<u8>),
@@ -102,7 +102,7 @@ pub enum Payload<'a> {
 
 /// A response whose body has not been read yet.
 #[derive(Debug)]
-pub struct Response {
+pub(crate) struct Response {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Body<UnixStream>,

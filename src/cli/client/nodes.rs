@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use skep_base::sync::Mutex;
+use skep_model::engine::node::Node;
+use skep_model::engine::system::Info;
+use skep_model::node::NodeState;
+
 use super::Client;
-use crate::base::sync::Mutex;
-use crate::cli::error::{CliError, error_line};
-use crate::model::engine::node::Node;
-use crate::model::engine::system::Info;
-use crate::model::node::NodeState;
+use crate::error::{CliError, error_line};
 
 /// Maximum number of concurrent requests. The others wait.
 const REQUESTS_MAX: usize = 16;

@@ -1,11 +1,12 @@
 //! Asks a manager about a Compose project, and changes its record.
 
+use skep_model::engine::project::{ProjectChange, ProjectState};
+use skep_model::engine::standby::StandbyRequest;
+use skep_model::project_record::LEVEL;
+
 use super::data::feature_level;
 use super::{Client, encode};
-use crate::cli::error::{CliError, ignore_not_found, plain};
-use crate::model::engine::project::{ProjectChange, ProjectState};
-use crate::model::engine::standby::StandbyRequest;
-use crate::model::project_record::LEVEL;
+use crate::error::{CliError, ignore_not_found, plain};
 
 /// A project in requests to a manager.
 #[derive(Clone, Debug)]

@@ -1,9 +1,10 @@
 //! Engine API filters, and the lookup of the node `self`.
 
+use skep_base::collections::BTreeMap;
+
 use super::{Client, encode};
-use crate::base::collections::BTreeMap;
-use crate::cli::error::CliError;
-use crate::cli::parse::value::Filter;
+use crate::error::CliError;
+use crate::parse::value::Filter;
 
 /// `filters=…` of a query: `{"key":{"value":true}}`.
 #[derive(Clone, Debug, Default)]

@@ -1,9 +1,10 @@
 //! Changes the spec of a service.
 
+use skep_model::engine::service::{Service, ServiceSpec, ServiceUpdateResponse};
+
 use super::{Client, encode, retry_on_conflict};
-use crate::cli::error::CliError;
-use crate::cli::json;
-use crate::model::engine::service::{Service, ServiceSpec, ServiceUpdateResponse};
+use crate::error::CliError;
+use crate::json;
 
 pub(crate) fn path(name: &str) -> String {
     format!("/services/{}", encode(name))

@@ -13,10 +13,11 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_base::sync::Mutex;
+
 use super::ssh_session;
 use super::ssh_target::SshTarget;
-use crate::base::sync::Mutex;
-use crate::cli::error::{CliError, plain};
+use crate::error::{CliError, plain};
 
 /// Concurrent sessions per connection; a further one waits. sshd's `MaxSessions` defaults to 10.
 const SESSIONS_MAX: usize = 9;

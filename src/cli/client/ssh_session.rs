@@ -14,7 +14,7 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::Signal;
 
-use crate::cli::error::error_line;
+use crate::error::error_line;
 
 /// Longer messages of ssh are split.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;

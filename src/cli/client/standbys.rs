@@ -1,8 +1,9 @@
 //! Lists the standbys.
 
+use skep_model::engine::standby::Standby;
+
 use super::Client;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::standby::Standby;
+use crate::error::{CliError, plain};
 
 pub(crate) const PATH: &str = "/skep/standbys";
 

@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
+use skep_base::escape;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::volume::{ClusterVolumeList, DataStatus, ReplacedEdit};
+use skep_model::local_data::contains;
+use skep_model::service::HOST_GATEWAY;
+use skep_model::volume::is_bind;
+
 use super::standby::{node_id, normalize};
-use crate::base::escape;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::volume::{ClusterVolumeList, DataStatus, ReplacedEdit};
-use crate::model::local_data::contains;
-use crate::model::service::HOST_GATEWAY;
-use crate::model::volume::is_bind;
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// How long a node may take to list the edits that it has set aside.
 const STATUS_TIMEOUT_SECS: u64 = 10;

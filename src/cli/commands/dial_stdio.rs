@@ -8,8 +8,8 @@ use std::os::unix::net::UnixStream;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// Size of the copy buffers.
 const COPY_BUFFER_BYTES: usize = 32 << 10;

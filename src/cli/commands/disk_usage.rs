@@ -1,22 +1,22 @@
 //! `system df`: the disk space that this node's images, containers and volumes use.
 
 use serde_json::{Value, json};
+use skep_base::units::{human_size, human_size_3};
+use skep_model::engine::container::ContainerSummary;
+use skep_model::engine::disk_usage::DiskUsage;
+use skep_model::engine::image::ImageSummary;
+use skep_model::engine::state::RunState;
+use skep_model::engine::volume::Volume;
+use skep_model::image::reference::strip_digest;
 
 use super::image::image_rows;
-use crate::base::units::{human_size, human_size_3};
-use crate::cli::args::system::Df;
-use crate::cli::context::{Context, Rendered};
-use crate::cli::error::CliError;
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::template::Template;
-use crate::cli::text::{ellipsis, short_id};
-use crate::model::engine::container::ContainerSummary;
-use crate::model::engine::disk_usage::DiskUsage;
-use crate::model::engine::image::ImageSummary;
-use crate::model::engine::state::RunState;
-use crate::model::engine::volume::Volume;
-use crate::model::image::reference::strip_digest;
+use crate::args::system::Df;
+use crate::context::{Context, Rendered};
+use crate::error::CliError;
+use crate::output::age;
+use crate::output::format::{Listing, Row, row};
+use crate::output::template::Template;
+use crate::text::{ellipsis, short_id};
 
 const SUMMARY: Listing<'_> = Listing {
     table: "{{.Type}}\t{{.TotalCount}}\t{{.Active}}\t{{.Size}}\t{{.Reclaimable}}",

@@ -4,18 +4,18 @@ use std::io::{BufRead, BufReader};
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use skep_base::escape;
+use skep_model::engine::event::EventMessage;
 
-use crate::base::escape;
-use crate::cli::args::system::Events;
-use crate::cli::client::query::Filters;
-use crate::cli::client::{Payload, encode};
-use crate::cli::commands::service::logs::parse_time;
-use crate::cli::context::{Context, Rendered};
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::output::age;
-use crate::cli::output::template::Template;
-use crate::model::engine::event::EventMessage;
+use crate::args::system::Events;
+use crate::client::query::Filters;
+use crate::client::{Payload, encode};
+use crate::commands::service::logs::parse_time;
+use crate::context::{Context, Rendered};
+use crate::error::{CliError, plain};
+use crate::json;
+use crate::output::age;
+use crate::output::template::Template;
 
 pub(crate) fn run(args: &Events, ctx: &mut Context) -> Result<(), CliError> {
     let format = args.format.as_deref().filter(|format| !format.is_empty());

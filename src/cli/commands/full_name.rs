@@ -1,15 +1,16 @@
 //! Suggests an object's name in the cluster to a user who has typed the one in the Compose file.
 
-use crate::cli::args::argv::Invocation;
-use crate::cli::client::{Client, encode};
-use crate::cli::deploy::load::{self, LoadOptions};
-use crate::cli::error::{CliError, plain};
-use crate::cli::message::command_line;
-use crate::compose::load::Need;
-use crate::model::volume::argument;
+use skep_compose::load::Need;
+use skep_model::volume::argument;
+
+use crate::args::argv::Invocation;
+use crate::client::{Client, encode};
+use crate::deploy::load::{self, LoadOptions};
+use crate::error::{CliError, plain};
+use crate::message::command_line;
 
 /// Replaces the error of a command if one of its names exists only in this folder's project.
-pub(in crate::cli) fn explain(
+pub(crate) fn explain(
     error: CliError,
     typed: &[String],
     invocation: &Invocation,
@@ -24,7 +25,7 @@ pub(in crate::cli) fn explain(
 }
 
 /// Refuses an import that would create a volume which the project does not use.
-pub(in crate::cli) fn check_import(
+pub(crate) fn check_import(
     typed: &[String],
     invocation: &Invocation,
     client: &Client,

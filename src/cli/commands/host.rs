@@ -2,14 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::cli::args::host::{Check, Uninstall};
-use crate::cli::context::{Context, confirm};
-use crate::cli::defaults::DATA_ROOT_DEFAULT;
-use crate::cli::error::{CliError, plain};
-use crate::cli::hooks::{CheckResult, Hooks};
-use crate::cli::output::table::align;
-use crate::model::engine::system::Info;
-use crate::model::error_code::ErrorCode;
+use skep_model::engine::system::Info;
+use skep_model::error_code::ErrorCode;
+
+use crate::args::host::{Check, Uninstall};
+use crate::context::{Context, confirm};
+use crate::defaults::DATA_ROOT_DEFAULT;
+use crate::error::{CliError, plain};
+use crate::hooks::{CheckResult, Hooks};
+use crate::output::table::align;
 
 /// Checks this host against skep's requirements and prints the results.
 pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {

@@ -3,21 +3,22 @@
 use std::fs::{File, Metadata};
 use std::io::{self, IsTerminal, Read};
 
+use skep_base::duration::human_duration;
+use skep_base::units::{human_size, human_size_3};
+use skep_model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
+
 use super::{image_history, image_save};
-use crate::base::duration::human_duration;
-use crate::base::units::{human_size, human_size_3};
-use crate::cli::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Rm, Tag};
-use crate::cli::client::query::Filters;
-use crate::cli::client::{Payload, encode};
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{Stored, pull};
-use crate::cli::json;
-use crate::cli::output::format::{self, Listing, Row, row};
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::output::{age, pull_progress};
-use crate::cli::text::short_id;
-use crate::model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
+use crate::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Rm, Tag};
+use crate::client::query::Filters;
+use crate::client::{Payload, encode};
+use crate::context::{Context, confirm};
+use crate::error::{CliError, plain};
+use crate::images::{Stored, pull};
+use crate::json;
+use crate::output::format::{self, Listing, Row, row};
+use crate::output::progress_bar::ProgressBar;
+use crate::output::{age, pull_progress};
+use crate::text::short_id;
 
 const HEADINGS: [(&str, &str); 7] = [
     ("ID", "IMAGE ID"),

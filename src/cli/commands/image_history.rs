@@ -2,18 +2,18 @@
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use skep_base::duration::human_duration;
+use skep_base::units::human_size_3;
+use skep_model::engine::image::HistoryItem;
 
 use super::image::platform_parameter;
-use crate::base::duration::human_duration;
-use crate::base::units::human_size_3;
-use crate::cli::args::image::History;
-use crate::cli::client::encode;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::text::{ellipsis, short_id};
-use crate::model::engine::image::HistoryItem;
+use crate::args::image::History;
+use crate::client::encode;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::age;
+use crate::output::format::{Listing, Row, row};
+use crate::text::{ellipsis, short_id};
 
 const HEADINGS: [(&str, &str); 6] = [
     ("ID", "IMAGE"),

@@ -4,14 +4,15 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
+use skep_model::engine::image::ARCHIVE_SIZE_HEADER;
+
 use super::image::platform_parameter;
-use crate::cli::args::image::Save;
-use crate::cli::client::{Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::atomic_file::AtomicFile;
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::model::engine::image::ARCHIVE_SIZE_HEADER;
+use crate::args::image::Save;
+use crate::client::{Payload, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::atomic_file::AtomicFile;
+use crate::output::progress_bar::ProgressBar;
 
 const BUFFER_BYTES: usize = 64 << 10;
 

@@ -3,12 +3,13 @@
 //! For a task's ID, it prints the fields of both the container and the task, unless `--type` is
 //! set.
 
-use crate::cli::args::container::InspectAny;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::format;
-use crate::model::error_code::ErrorCode;
+use skep_model::error_code::ErrorCode;
+
+use crate::args::container::InspectAny;
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::format;
 
 /// A type of object.
 struct ObjectType {
@@ -38,7 +39,7 @@ const TYPES: [ObjectType; 9] = [
 ];
 
 /// Prints the objects as one JSON array, or each through a template.
-pub(in crate::cli) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> {
     let is_selected =
         |object_type: &&ObjectType| args.kind.as_ref().is_none_or(|kind| kind == object_type.name);
     let types: Vec<&ObjectType> = TYPES.iter().filter(is_selected).collect();

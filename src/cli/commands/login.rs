@@ -2,17 +2,18 @@
 
 use std::io::{self, IsTerminal, Read};
 
-use crate::base::text_file;
-use crate::cli::args::login::{Login, Logout};
-use crate::cli::client::encode;
-use crate::cli::context::Context;
-use crate::cli::credentials::docker_config::{DockerConfig, key};
-use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::prompt;
-use crate::cli::json;
-use crate::model::engine::image::{AuthConfig, RegistryAuthResponse};
-use crate::model::image::reference::{Reference, registry_of};
+use skep_base::text_file;
+use skep_model::engine::image::{AuthConfig, RegistryAuthResponse};
+use skep_model::image::reference::{Reference, registry_of};
+
+use crate::args::login::{Login, Logout};
+use crate::client::encode;
+use crate::context::Context;
+use crate::credentials::docker_config::{DockerConfig, key};
+use crate::credentials::registry_auth;
+use crate::error::{CliError, plain};
+use crate::input::prompt;
+use crate::json;
 
 /// The longest password. Its header must fit into the 64 KiB of a request's head.
 const PASSWORD_BYTES_MAX: u64 = 32 << 10;

@@ -1,10 +1,11 @@
 //! Warns when a command leaves the swarm with exactly two managers.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::client::Client;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::model::engine::node::Node;
+use skep_base::collections::BTreeSet;
+use skep_model::engine::node::Node;
+
+use crate::client::Client;
+use crate::context::Context;
+use crate::error::CliError;
 
 const WARNING: &str = "WARNING: the swarm now has two managers, and has no leader while either one \
                        is off. If one is lost, run 'skep takeover' on the other. A third manager \

@@ -1,18 +1,19 @@
 //! The `network` subcommands.
 
-use crate::cli::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
-use crate::cli::client::encode;
-use crate::cli::client::query::Filters;
-use crate::cli::commands::service::flags::labels;
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::output::format;
-use crate::cli::output::format::{Listing, Row, row, with_labels};
-use crate::cli::output::table::natural_cmp;
-use crate::model::engine::network::{
+use skep_model::engine::network::{
     Ipam, IpamConfig, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruneReport,
 };
+
+use crate::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
+use crate::client::encode;
+use crate::client::query::Filters;
+use crate::commands::service::flags::labels;
+use crate::context::{Context, confirm};
+use crate::error::{CliError, plain};
+use crate::json;
+use crate::output::format;
+use crate::output::format::{Listing, Row, row, with_labels};
+use crate::output::table::natural_cmp;
 
 /// Length of a truncated ID in the list.
 const ID_CHARS: usize = 12;

@@ -2,28 +2,29 @@
 
 use std::fmt::{self, Write};
 
+use skep_base::units::{bytes_size, format_cpus};
+use skep_model::engine::Warnings;
+use skep_model::engine::diagnosis::Membership;
+use skep_model::engine::node::{Node, NodeSpec};
+use skep_model::engine::swarm::TlsInfo;
+use skep_model::engine::system::SwarmInfo;
+use skep_model::engine::task::{LocalTasks, Task};
+
 use super::managers::RoleChange;
 use super::service::flags::labels;
 use super::tasks::{self, NameResolver};
 use super::volume_move::Evacuation;
-use crate::base::units::{bytes_size, format_cpus};
-use crate::cli::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
-use crate::cli::client::query::{Filters, resolve_node};
-use crate::cli::client::{encode, retry_on_conflict};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, error_line, plain};
-use crate::cli::node_warnings;
-use crate::cli::output::age;
-use crate::cli::output::format::{self, Listing, Row, row};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::tasks::LOCAL_PATH;
-use crate::cli::text::{capitalize, write_if_set};
-use crate::model::engine::Warnings;
-use crate::model::engine::diagnosis::Membership;
-use crate::model::engine::node::{Node, NodeSpec};
-use crate::model::engine::swarm::TlsInfo;
-use crate::model::engine::system::SwarmInfo;
-use crate::model::engine::task::{LocalTasks, Task};
+use crate::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
+use crate::client::query::{Filters, resolve_node};
+use crate::client::{encode, retry_on_conflict};
+use crate::context::Context;
+use crate::error::{CliError, error_line, plain};
+use crate::node_warnings;
+use crate::output::age;
+use crate::output::format::{self, Listing, Row, row};
+use crate::output::table::natural_cmp;
+use crate::tasks::LOCAL_PATH;
+use crate::text::{capitalize, write_if_set};
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",

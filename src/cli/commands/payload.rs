@@ -3,21 +3,22 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use crate::base::base64;
-use crate::cli::args::payload::{ConfigCommand, SecretCommand};
-use crate::cli::client::encode;
-use crate::cli::client::query::Filters;
-use crate::cli::commands::service::flags::{labels, reject_unsupported};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::format;
-use crate::cli::output::format::{Listing, Row, row, with_labels};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::parse::value::Filter;
-use crate::model::engine::payload::{Payload, PayloadSpec};
-use crate::model::engine::{Created, Driver};
-use crate::model::payload::PayloadKind::{self, Config, Secret};
+use skep_base::base64;
+use skep_model::engine::payload::{Payload, PayloadSpec};
+use skep_model::engine::{Created, Driver};
+use skep_model::payload::PayloadKind::{self, Config, Secret};
+
+use crate::args::payload::{ConfigCommand, SecretCommand};
+use crate::client::encode;
+use crate::client::query::Filters;
+use crate::commands::service::flags::{labels, reject_unsupported};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::format;
+use crate::output::format::{Listing, Row, row, with_labels};
+use crate::output::table::natural_cmp;
+use crate::parse::value::Filter;
 
 const SECRETS: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Driver}}\t{{.CreatedAt}}\t{{.UpdatedAt}}",

@@ -1,13 +1,14 @@
 //! `system prune`: prunes containers, networks, volumes and images, in Docker's order.
 
+use skep_base::units::human_size;
+use skep_model::engine::disk_usage::ContainersPruneReport;
+
 use super::{image, network, volume};
-use crate::base::units::human_size;
-use crate::cli::args::system::Prune;
-use crate::cli::client::query::Filters;
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::model::engine::disk_usage::ContainersPruneReport;
+use crate::args::system::Prune;
+use crate::client::query::Filters;
+use crate::context::{Context, confirm};
+use crate::error::{CliError, plain};
+use crate::json;
 
 pub(crate) fn run(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     for (name, _) in &args.filter {

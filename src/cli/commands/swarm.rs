@@ -3,22 +3,23 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::{host, managers};
-use crate::cli::args::Command;
-use crate::cli::args::swarm::{Ca, Init, Join, JoinToken, Leave};
-use crate::cli::args::swarm::{Swarm, SwarmCommand};
-use crate::cli::context::Context;
-use crate::cli::defaults::DEFAULT_HOST;
-use crate::cli::error::{CliError, plain};
-use crate::cli::hooks::{Hooks, StartOptions};
-use crate::cli::parse::value;
-use crate::model::engine::node::Node;
-use crate::model::engine::swarm::{
+use skep_model::engine::node::Node;
+use skep_model::engine::swarm::{
     CaConfig, DispatcherConfig, InitRequest, JoinRequest, OrchestrationConfig, RaftConfig,
     Swarm as SwarmJson, SwarmSpec,
 };
-use crate::model::engine::system::Info;
-use crate::model::error_code::ErrorCode;
+use skep_model::engine::system::Info;
+use skep_model::error_code::ErrorCode;
+
+use super::{host, managers};
+use crate::args::Command;
+use crate::args::swarm::{Ca, Init, Join, JoinToken, Leave};
+use crate::args::swarm::{Swarm, SwarmCommand};
+use crate::context::Context;
+use crate::defaults::DEFAULT_HOST;
+use crate::error::{CliError, plain};
+use crate::hooks::{Hooks, StartOptions};
+use crate::parse::value;
 
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -165,7 +166,7 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         (Some(_), Some(_)) => return Err(plain("--token and --token-file are mutually exclusive")),
         (Some(token), None) => token,
         (None, Some(path)) => {
-            let text = crate::cli::input::text_file::read(&path, TOKEN_FILE_BYTES_MAX, |_| false)
+            let text = crate::input::text_file::read(&path, TOKEN_FILE_BYTES_MAX, |_| false)
                 .map_err(|err| plain(format!("cannot read the token: {err}")))?;
             text.trim().to_owned()
         }

@@ -3,24 +3,24 @@
 use std::fmt::{self, Write};
 
 use serde_json::{Value, json};
+use skep_base::duration::{format_duration, human_duration};
+use skep_base::time::Span;
+use skep_base::units::bytes_size;
+use skep_model::dispatcher::Dispatcher;
+use skep_model::engine::state::Membership;
+use skep_model::engine::swarm::Swarm;
+use skep_model::engine::system::{Info, SwarmInfo, SystemVersion};
 
 use super::{dial_stdio, disk_usage, events, prune};
-use crate::base::duration::{format_duration, human_duration};
-use crate::base::time::Span;
-use crate::base::units::bytes_size;
-use crate::cli::args::system::{Info as InfoArgs, Shutdown, SystemCommand, Version};
-use crate::cli::client::API_VERSION;
-use crate::cli::context::{Context, Rendered};
-use crate::cli::error::CliError;
-use crate::cli::hooks::Hooks;
-use crate::cli::json;
-use crate::cli::output::template::Template;
-use crate::cli::text::capitalize;
-use crate::cli::text::write_if_set;
-use crate::model::dispatcher::Dispatcher;
-use crate::model::engine::state::Membership;
-use crate::model::engine::swarm::Swarm;
-use crate::model::engine::system::{Info, SwarmInfo, SystemVersion};
+use crate::args::system::{Info as InfoArgs, Shutdown, SystemCommand, Version};
+use crate::client::API_VERSION;
+use crate::context::{Context, Rendered};
+use crate::error::CliError;
+use crate::hooks::Hooks;
+use crate::json;
+use crate::output::template::Template;
+use crate::text::capitalize;
+use crate::text::write_if_set;
 
 pub(crate) fn run(
     command: SystemCommand,
@@ -124,7 +124,7 @@ pub(crate) fn info(args: &InfoArgs, ctx: &mut Context) -> Result<(), CliError> {
         let value: Value = serde_json::from_slice(text.as_bytes()).map_err(CliError::BadJson)?;
         return print_template(ctx, format, value, "Info");
     }
-    let info: Info = crate::cli::output::format::decode_for_display(&text)?;
+    let info: Info = crate::output::format::decode_for_display(&text)?;
     let mut out = String::new();
     // Writing to a `String` cannot fail.
     if write_info(&mut out, &info).is_ok() {

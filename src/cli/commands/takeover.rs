@@ -4,20 +4,20 @@
 use std::time::{Duration, Instant};
 
 use serde::de::IgnoredAny;
+use skep_base::escape;
+use skep_model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
+use skep_model::engine::service::Service;
+use skep_model::engine::swarm::InitRequest;
 
 use super::{backup, binds, node, standby};
-use crate::base::escape;
-use crate::cli::args::backup::Takeover;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::architecture::{self, Machine};
-use crate::cli::{json, tasks};
-use crate::model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
-use crate::model::engine::service::Service;
-use crate::model::engine::swarm::InitRequest;
+use crate::args::backup::Takeover;
+use crate::client::project::ProjectClient;
+use crate::client::{Client, Payload, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::architecture::{self, Machine};
+use crate::{json, tasks};
 
 /// How long the command waits for tasks to start. The leader continues afterwards.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

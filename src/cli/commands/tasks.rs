@@ -1,18 +1,19 @@
 //! The table of tasks: `service ps` and `node ps`.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::{Client, encode};
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::output::{age, cause};
-use crate::cli::text::{capitalize, ellipsis, short_id};
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::task::{LocalTasks, Task};
-use crate::model::image::reference::strip_digest;
-use crate::model::node::NodeState;
-use crate::model::status::Wait;
-use crate::model::task::TaskState;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::engine::task::{LocalTasks, Task};
+use skep_model::image::reference::strip_digest;
+use skep_model::node::NodeState;
+use skep_model::status::Wait;
+use skep_model::task::TaskState;
+
+use crate::client::{Client, encode};
+use crate::output::format::{Listing, Row, row};
+use crate::output::table::natural_cmp;
+use crate::output::{age, cause};
+use crate::text::{capitalize, ellipsis, short_id};
 
 /// Maximum length of an error in the table, in characters.
 const ERROR_CHARS_MAX: usize = 30;

@@ -1,16 +1,16 @@
 //! The `unlock`, `unlock-key` and `update` commands: manager autolock and cluster settings.
 
 use argh::ArgsInfo;
+use skep_model::engine::state::Membership;
+use skep_model::engine::swarm::{Swarm, UnlockKey};
+use skep_model::floating_ip;
 
-use crate::cli::args::argv::CommandContext;
-use crate::cli::args::help;
-use crate::cli::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
-use crate::cli::context::{Context, columns};
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::prompt;
-use crate::model::engine::state::Membership;
-use crate::model::engine::swarm::{Swarm, UnlockKey};
-use crate::model::floating_ip;
+use crate::args::argv::CommandContext;
+use crate::args::help;
+use crate::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
+use crate::context::{Context, columns};
+use crate::error::{CliError, plain};
+use crate::input::prompt;
 
 /// Unlocks this manager with a key from the terminal or from standard input.
 pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {

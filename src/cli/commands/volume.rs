@@ -1,24 +1,25 @@
 //! The `volume` subcommands.
 
-use super::service::flags::labels;
-use super::service::update::warn;
-use crate::base::units::human_size;
-use crate::cli::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
-use crate::cli::client::query::Filters;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, error_line, plain};
-use crate::cli::json;
-use crate::cli::output::format::{self, Listing, Row, row, with_labels};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::text::capitalize;
-use crate::model::engine::node::Node;
-use crate::model::engine::standby::Standby;
-use crate::model::engine::system::Info;
-use crate::model::engine::volume::{
+use skep_base::units::human_size;
+use skep_model::engine::node::Node;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::system::Info;
+use skep_model::engine::volume::{
     ClusterVolume, ClusterVolumeList, STATUS_NODE, Volume, VolumeCreate, VolumeList,
     VolumesPruneReport,
 };
+
+use super::service::flags::labels;
+use super::service::update::warn;
+use crate::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
+use crate::client::query::Filters;
+use crate::client::{Client, encode};
+use crate::context::{Context, confirm};
+use crate::error::{CliError, error_line, plain};
+use crate::json;
+use crate::output::format::{self, Listing, Row, row, with_labels};
+use crate::output::table::natural_cmp;
+use crate::text::capitalize;
 
 /// How long a note waits for the list of other nodes' volumes, as without a quorum.
 const LOOKUP_TIMEOUT_SECS: u64 = 2;

@@ -4,31 +4,32 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use super::binds;
-use super::standby::{self, normalize, switchover};
-use crate::base::escape;
-use crate::base::units::human_size_3;
-use crate::cli::args::volume::Move;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::architecture;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::text::capitalize;
-use crate::model::engine::node::Node;
-use crate::model::engine::project::ProjectGroup;
-use crate::model::engine::service::Service;
-use crate::model::engine::standby::Standby;
-use crate::model::engine::volume::{
+use skep_base::escape;
+use skep_base::units::human_size_3;
+use skep_model::engine::node::Node;
+use skep_model::engine::project::ProjectGroup;
+use skep_model::engine::service::Service;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
 };
-use crate::model::local_data::overlaps;
-use crate::model::volume::argument;
-use crate::model::volume_move::Phase;
+use skep_model::local_data::overlaps;
+use skep_model::volume::argument;
+use skep_model::volume_move::Phase;
+
+use super::binds;
+use super::standby::{self, normalize, switchover};
+use crate::args::volume::Move;
+use crate::client::project::ProjectClient;
+use crate::client::query::resolve_node;
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::deploy::spec::stack_of;
+use crate::error::{CliError, plain};
+use crate::output::architecture;
+use crate::output::format::{Listing, Row, row};
+use crate::output::progress_bar::ProgressBar;
+use crate::text::capitalize;
 
 const PATH: &str = "/skep/volume-moves";
 

@@ -1,23 +1,24 @@
 //! `volume release`: shows the copies of a volume or bind source, and gives up the claimed one.
 
+use skep_base::units::human_size_3;
+use skep_model::engine::node::Node;
+use skep_model::engine::state::{CopyNodeState, StandbyState};
+use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::standby::FailureKind;
+use skep_model::volume::{argument, describe, is_bind};
+use skep_model::volume_copy::LEVEL;
+
 use super::{binds, standby};
-use crate::base::units::human_size_3;
-use crate::cli::args::volume::Release;
-use crate::cli::client::data::{self, Status};
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings::sanitize;
-use crate::cli::output::age;
-use crate::cli::output::table::{align, natural_cmp};
-use crate::cli::text::capitalize;
-use crate::model::engine::node::Node;
-use crate::model::engine::state::{CopyNodeState, StandbyState};
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::standby::FailureKind;
-use crate::model::volume::{argument, describe, is_bind};
-use crate::model::volume_copy::LEVEL;
+use crate::args::volume::Release;
+use crate::client::data::{self, Status};
+use crate::client::query::resolve_node;
+use crate::client::{Client, encode};
+use crate::context::{Context, confirm};
+use crate::error::{CliError, plain};
+use crate::node_warnings::sanitize;
+use crate::output::age;
+use crate::output::table::{align, natural_cmp};
+use crate::text::capitalize;
 
 /// A node's copy, and what the node reports about it.
 struct NodeCopy {
@@ -45,7 +46,7 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
         )));
     }
     // An older daemon has no standbys.
-    let standbys = crate::cli::client::standbys::fetch(&ctx.client).unwrap_or_default();
+    let standbys = crate::client::standbys::fetch(&ctx.client).unwrap_or_default();
     if let Some(node) = to.as_ref().filter(|it| !has_copy(it, &copies))
         && standbys.iter().any(|it| {
             it.covers(name) && matches!(it.state, StandbyState::Current | StandbyState::Behind)

@@ -3,19 +3,20 @@
 //! The winner's copy goes to the other node first, which keeps its own edits of other files. The
 //! result then goes back. Each step leaves a state from which the same command continues.
 
+use skep_base::escape;
+use skep_model::edits::{self, Edits};
+use skep_model::engine::node::Node;
+use skep_model::engine::volume::{ClusterVolumeList, Fingerprint};
+use skep_model::local_data::overlaps;
+use skep_model::volume::is_bind;
+
 use super::standby::normalize;
-use crate::base::escape;
-use crate::cli::args::volume::Synchronize;
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::bind_copy::BindCopy;
-use crate::cli::error::{CliError, plain};
-use crate::model::edits::{self, Edits};
-use crate::model::engine::node::Node;
-use crate::model::engine::volume::{ClusterVolumeList, Fingerprint};
-use crate::model::local_data::overlaps;
-use crate::model::volume::is_bind;
+use crate::args::volume::Synchronize;
+use crate::client::query::resolve_node;
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::deploy::apply::bind_copy::BindCopy;
+use crate::error::{CliError, plain};
 
 struct Side<'a> {
     id: String,

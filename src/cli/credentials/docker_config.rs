@@ -7,12 +7,12 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
+use skep_base::{base64, text_file};
+use skep_model::engine::image::AuthConfig;
+use skep_model::image::reference::{DEFAULT_DOMAIN, registry_of};
 
 use super::helper::Helper;
-use crate::base::{base64, text_file};
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::image::AuthConfig;
-use crate::model::image::reference::{DEFAULT_DOMAIN, registry_of};
+use crate::error::{CliError, plain};
 
 /// The key under which Docker stores a login for Docker Hub.
 const HUB_KEY: &str = "https://index.docker.io/v1/";

@@ -7,9 +7,9 @@ use std::io::{self, Read, Write};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use skep_model::engine::image::AuthConfig;
 
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::image::AuthConfig;
+use crate::error::{CliError, plain};
 
 /// A helper that prints more is stopped.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;

@@ -2,4 +2,4 @@
 
 pub(crate) mod docker_config;
 pub(crate) mod helper;
-pub mod registry_auth;
+pub(crate) mod registry_auth;

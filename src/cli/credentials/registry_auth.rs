@@ -1,15 +1,16 @@
 //! Turns the user's registry logins into the `X-Registry-Auth` header.
 
+use skep_base::base64;
+use skep_model::engine::image::AuthConfig;
+use skep_model::error_code::ErrorCode;
+use skep_model::image::reference::Reference;
+
 use super::docker_config::DockerConfig;
-use crate::base::base64;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::model::engine::image::AuthConfig;
-use crate::model::error_code::ErrorCode;
-use crate::model::image::reference::Reference;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// The `X-Registry-Auth` value for the registry of `image`, or `None` if the user has no login
-/// there. Send it with [`crate::cli::client::Client::with_registry_auth`].
+/// there. Send it with [`crate::client::Client::with_registry_auth`].
 pub(crate) fn header(image: &str) -> Result<Option<String>, CliError> {
     // The daemon reports an invalid reference.
     let Ok(reference) = Reference::parse(image) else { return Ok(None) };

@@ -1,18 +1,19 @@
 //! The objects of the cluster that a stack command works with.
 
-use crate::base::escape;
-use crate::cli::client::query::Filters;
-use crate::cli::client::{Client, data, encode};
-use crate::cli::error::CliError;
-use crate::cli::tasks::{self, ObservedTask};
-use crate::compose::stack::LABEL_NAMESPACE;
-use crate::model::engine::network::NetworkResource;
-use crate::model::engine::node::Node;
-use crate::model::engine::reflect::Reflect;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::standby::Standby;
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::standby::FailureKind;
+use skep_base::escape;
+use skep_model::engine::network::NetworkResource;
+use skep_model::engine::node::Node;
+use skep_model::engine::reflect::Reflect;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::standby::Standby;
+use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::standby::FailureKind;
+
+use crate::client::query::Filters;
+use crate::client::{Client, data, encode};
+use crate::error::CliError;
+use crate::tasks::{self, ObservedTask};
 
 /// The state against which a deploy is planned.
 #[derive(Debug, Default)]
@@ -111,7 +112,7 @@ pub(crate) fn older_disk<'a>(
         return None;
     }
     // The command's other requests report an error.
-    let standbys = crate::cli::client::standbys::fetch(client).unwrap_or_default();
+    let standbys = crate::client::standbys::fetch(client).unwrap_or_default();
     let mut older = standbys.iter().filter(|it| it.problem_kind() == FailureKind::OlderSource);
     let Standby { name, problem, .. } =
         older.find(|it| sources.iter().any(|name| it.covers(name)))?;

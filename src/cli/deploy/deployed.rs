@@ -1,18 +1,19 @@
 //! Finds a deployed project, and those of its services that a command names.
 
+use skep_compose::load::Need;
+use skep_compose::project::Project;
+use skep_model::engine::container::ContainerSummary;
+use skep_model::engine::service::Service;
+use skep_model::engine::state::RunState;
+use skep_model::engine::stream::DETAIL_SERVICE;
+
 use super::cluster;
 use super::load::{self, LoadOptions};
 use super::select::check_keys;
 use super::spec::key_of;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::{Client, nodes};
-use crate::cli::error::{CliError, plain};
-use crate::compose::load::Need;
-use crate::compose::project::Project;
-use crate::model::engine::container::ContainerSummary;
-use crate::model::engine::service::Service;
-use crate::model::engine::state::RunState;
-use crate::model::engine::stream::DETAIL_SERVICE;
+use crate::client::project::ProjectClient;
+use crate::client::{Client, nodes};
+use crate::error::{CliError, plain};
 
 /// A project as the cluster has it.
 pub(crate) struct Deployed {

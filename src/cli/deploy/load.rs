@@ -7,16 +7,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::cli::error::{CliError, error_line, plain};
-use crate::cli::message::Names;
-use crate::compose::diagnostic::{Diagnostic, Diagnostics};
-use crate::compose::load::{self as loader, Need, STANDARD_INPUT, limits};
-use crate::compose::print::Format;
-use crate::compose::project::{Files, Project};
-use crate::compose::stack::{Defaults, Stack};
-use crate::compose::translate::{clean, translate};
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_compose::diagnostic::{Diagnostic, Diagnostics};
+use skep_compose::load::{self as loader, Need, STANDARD_INPUT, limits};
+use skep_compose::print::Format;
+use skep_compose::project::{Files, Project};
+use skep_compose::stack::{Defaults, Stack};
+use skep_compose::translate::{clean, translate};
+
+use crate::error::{CliError, error_line, plain};
+use crate::message::Names;
 
 /// The errors, and the warnings, that are printed. A last line says that there are more.
 const PRINTED_MAX: usize = 50;

@@ -33,12 +33,13 @@ pub(crate) mod select;
 pub(crate) mod spec;
 pub(crate) mod wait;
 
+use skep_compose::stack::Stack;
+
 use self::apply::rollout::Observer;
 use self::options::DeployOptions;
 use self::plan::Plan;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::compose::stack::Stack;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// Builds the images that are due, plans the changes and applies them.
 pub(crate) fn deploy(

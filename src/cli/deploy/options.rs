@@ -1,9 +1,10 @@
 //! The settings of one deploy, from the flags of `stack deploy` or of a `compose` command.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::error::{CliError, plain};
-use crate::compose::stack::ResolveImage;
-use crate::model::engine::project::ProjectFiles;
+use skep_base::collections::BTreeSet;
+use skep_compose::stack::ResolveImage;
+use skep_model::engine::project::ProjectFiles;
+
+use crate::error::{CliError, plain};
 
 #[derive(Debug, Default)]
 pub(crate) struct DeployOptions {

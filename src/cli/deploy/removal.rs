@@ -1,14 +1,15 @@
 //! Removes the services, secrets, configs and networks of a stack.
 
+use skep_model::engine::network::NetworkResource;
+use skep_model::engine::payload::Payload;
+use skep_model::engine::service::Service;
+use skep_model::engine::volume::BindClaim;
+use skep_model::local_data::DataLabels;
+
 use super::cluster;
-use crate::cli::client::Client;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::network::NetworkResource;
-use crate::model::engine::payload::Payload;
-use crate::model::engine::service::Service;
-use crate::model::engine::volume::BindClaim;
-use crate::model::local_data::DataLabels;
+use crate::client::Client;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// An object to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,12 @@
 //! Loads what a `compose` command needs, and finds the services that it names.
 
+use skep_base::nearest::nearest;
+use skep_compose::project::Project;
+use skep_compose::stack::{Defaults, Stack};
+
 use super::load::{self, LoadOptions};
 use super::spec::key_of;
-use crate::base::nearest::nearest;
-use crate::cli::error::{CliError, plain};
-use crate::compose::project::Project;
-use crate::compose::stack::{Defaults, Stack};
+use crate::error::{CliError, plain};
 
 /// Loads the project, reduced to the services that `files` selects. These must be in it.
 pub(crate) fn load_project(files: &LoadOptions) -> Result<Project, CliError> {

@@ -1,11 +1,12 @@
 //! Reads the parts of a service's spec that a deploy works with.
 
-use crate::compose::stack::{Condition, Dependency, LABEL_NAMESPACE};
-use crate::model::compose_labels;
-use crate::model::engine::Labels;
-use crate::model::engine::container_spec::{ContainerSpec, Mount};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::local_data::path_volume_name;
+use skep_compose::stack::{Condition, Dependency};
+use skep_model::compose_labels;
+use skep_model::engine::Labels;
+use skep_model::engine::container_spec::{ContainerSpec, Mount};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::local_data::path_volume_name;
 
 /// The container of a spec that is being built.
 pub(crate) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {

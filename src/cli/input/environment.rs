@@ -4,10 +4,11 @@
 //! `export` is ignored. A value that is quoted, ends in white space or seems to have a comment gets
 //! a warning.
 
+use skep_base::collections::BTreeSet;
+
 use super::text_file as text_input;
 use super::text_file::{ContentError, is_blank};
-use crate::base::collections::BTreeSet;
-use crate::cli::error::CliError;
+use crate::error::CliError;
 
 /// Maximum size of an env file.
 const ENV_FILE_BYTES_MAX: u64 = 16 << 20;

@@ -10,13 +10,13 @@ use argh::{ArgsInfo, FromArgs};
 
 use super::text_file as text_input;
 use super::text_file::{ContentError, is_blank};
-use crate::cli::args::argv;
-use crate::cli::args::argv::EarlyExit;
-use crate::cli::args::help::explain;
-use crate::cli::args::swarm::{Join, Swarm, SwarmCommand};
-use crate::cli::args::{Command, Skep};
-use crate::cli::error::{CliError, plain};
-use crate::cli::parse;
+use crate::args::argv;
+use crate::args::argv::EarlyExit;
+use crate::args::help::explain;
+use crate::args::swarm::{Join, Swarm, SwarmCommand};
+use crate::args::{Command, Skep};
+use crate::error::{CliError, plain};
+use crate::parse;
 
 /// Wrap width for error messages.
 const WRAP_COLUMNS: usize = 80;

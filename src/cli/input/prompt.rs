@@ -4,8 +4,8 @@ use std::io::{self, BufRead, IsTerminal, Read};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// The longest line that is read. A terminal accepts no more.
 const LINE_BYTES_MAX: u64 = 4 << 10;

@@ -3,8 +3,9 @@
 use std::fs::File;
 use std::io::Read;
 
-use crate::base::text_file;
-use crate::cli::error::{CliError, plain};
+use skep_base::text_file;
+
+use crate::error::{CliError, plain};
 
 /// What is wrong with a file's content.
 #[derive(Debug, PartialEq, Eq)]

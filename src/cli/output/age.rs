@@ -4,8 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::tz::TimeZone;
-
-use crate::base::duration::human_duration;
+use skep_base::duration::human_duration;
 
 /// Parses an RFC 3339 time into Unix microseconds; `None` if it is unset or invalid.
 #[must_use]

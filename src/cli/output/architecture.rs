@@ -1,11 +1,12 @@
 //! Warns before data goes to a node that runs the images of another architecture.
 
-use crate::base::escape;
-use crate::cli::client::Client;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::model::engine::node::Node;
-use crate::model::image::platform::Platform;
+use skep_base::escape;
+use skep_model::engine::node::Node;
+use skep_model::image::platform::Platform;
+
+use crate::client::Client;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// A node's name, and the architecture of the images that it runs.
 #[derive(Clone, Copy, Debug)]

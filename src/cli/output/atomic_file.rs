@@ -7,10 +7,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, linkat};
+use skep_archive::mounts::missing_mount;
+use skep_model::volume::argument;
 
-use crate::archive::mounts::missing_mount;
-use crate::cli::error::{CliError, plain};
-use crate::model::volume::argument;
+use crate::error::{CliError, plain};
 
 /// A file with mode 0600. Dropping it without [`AtomicFile::commit`] discards it.
 #[derive(Debug)]

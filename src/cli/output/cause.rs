@@ -57,7 +57,7 @@ pub(crate) fn lead_with_cause(error: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::text::ellipsis;
+    use crate::text::ellipsis;
 
     #[test]
     fn the_cause_fits_the_truncated_column() {

@@ -1,16 +1,16 @@
 //! `--format` of lists and of `inspect`.
 
 use serde_json::{Map, Value, json};
+use skep_base::escape;
+use skep_model::engine::Labels;
+use skep_model::engine::reflect::Reflect;
 
 use super::table;
 use super::template::Template;
 use super::template::types::{HEADING, ROW};
-use crate::base::escape;
-use crate::cli::context::{Context, Rendered};
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::model::engine::Labels;
-use crate::model::engine::reflect::Reflect;
+use crate::context::{Context, Rendered};
+use crate::error::{CliError, plain};
+use crate::json;
 
 /// One line of a list: its columns by their template names.
 pub(crate) type Row = Map<String, Value>;
@@ -212,7 +212,7 @@ pub(crate) fn inspect_all(
 /// Prints the errors after the output, and fails if there are any.
 pub(crate) fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
     ctx.flush()?;
-    errors.iter().try_for_each(|text| crate::cli::error::print(text))?;
+    errors.iter().try_for_each(|text| crate::error::print(text))?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 

@@ -2,15 +2,16 @@
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::stream::{FRAME_HEADER, StdStream};
+use skep_model::engine::stream::{FRAME_HEADER, StdStream};
+
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// Maximum frame size.
 const FRAME_BYTES_MAX: u32 = 16 << 20;
 
 /// Prints the stream of a container with a terminal, which has no frames.
-pub(in crate::cli) fn copy_raw(body: &mut impl BufRead, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn copy_raw(body: &mut impl BufRead, ctx: &mut Context) -> Result<(), CliError> {
     loop {
         let bytes = body.fill_buf().map_err(connection_error)?;
         let length = bytes.len();
@@ -28,7 +29,7 @@ fn connection_error(error: io::Error) -> CliError {
 }
 
 /// Prints each frame on the stream it came from, or with `merge` on standard output.
-pub(in crate::cli) fn copy_frames(
+pub(crate) fn copy_frames(
     body: &mut BufReader<impl Read>,
     ctx: &mut Context,
     merge: bool,

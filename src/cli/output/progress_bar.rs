@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
-use crate::base::units::human_size_3;
+use skep_base::units::human_size_3;
 
 /// A transfer that ends within this interval draws nothing.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,18 +5,19 @@
 
 use std::io::{BufRead, BufReader, Read};
 
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::base::units::human_size;
-use crate::cli::context::{Context, columns};
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::live_view::{self, Mark};
-use crate::cli::output::task_pull;
-use crate::cli::text::ellipsis;
-use crate::model::engine::stream::ProgressMessage;
-use crate::model::engine::task::PullStatus;
-use crate::model::error_code::ErrorCode;
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_base::units::human_size;
+use skep_model::engine::stream::ProgressMessage;
+use skep_model::engine::task::PullStatus;
+use skep_model::error_code::ErrorCode;
+
+use crate::context::{Context, columns};
+use crate::error::{CliError, plain};
+use crate::json;
+use crate::live_view::{self, Mark};
+use crate::output::task_pull;
+use crate::text::ellipsis;
 
 /// Maximum size of one progress message.
 const LINE_BYTES_MAX: u64 = 1 << 20;

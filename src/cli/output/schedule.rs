@@ -1,9 +1,10 @@
 //! Describes scheduled jobs.
 
+use skep_base::duration::human_duration;
+use skep_base::escape;
+use skep_model::engine::service::Service;
+
 use super::age::{now_micros, parse_micros};
-use crate::base::duration::human_duration;
-use crate::base::escape;
-use crate::model::engine::service::Service;
 
 /// For example `last run failed, next in 5 hours`. `None` without a schedule.
 pub(crate) fn summary(service: &Service) -> Option<String> {

@@ -1,7 +1,7 @@
 //! Progress lines that a terminal redraws in place.
 
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// The lines currently on screen.
 #[derive(Debug, Default)]

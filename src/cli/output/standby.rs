@@ -1,15 +1,16 @@
 //! Explains the effects and the problems of a standby.
 
-use crate::base::duration::format_duration;
-use crate::base::escape;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::model::engine::node::Node;
-use crate::model::engine::project::LeftOut;
-use crate::model::engine::standby::Standby;
-use crate::model::node::NodeState;
-use crate::model::status::OUTBOUND_ONLY;
-use crate::model::volume::argument;
+use skep_base::duration::format_duration;
+use skep_base::escape;
+use skep_model::engine::node::Node;
+use skep_model::engine::project::LeftOut;
+use skep_model::engine::standby::Standby;
+use skep_model::node::NodeState;
+use skep_model::status::OUTBOUND_ONLY;
+use skep_model::volume::argument;
+
+use crate::context::Context;
+use crate::error::CliError;
 
 pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     standby.excluded.iter().try_for_each(|name| {

@@ -1,8 +1,8 @@
 //! Formats the progress of the image pulls that tasks wait for, for attached commands.
 
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::model::engine::task::{PullStatus, Task};
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_model::engine::task::{PullStatus, Task};
 
 const BAR_CELLS: u64 = 20;
 

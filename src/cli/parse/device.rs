@@ -1,6 +1,6 @@
 //! `--device HOST[:CONTAINER][:rwm]`.
 
-use crate::model::engine::container_spec::DeviceMapping;
+use skep_model::engine::container_spec::DeviceMapping;
 
 /// Parses a device mapping. Permissions default to `rwm`.
 pub(crate) fn parse(text: &str) -> Result<DeviceMapping, String> {

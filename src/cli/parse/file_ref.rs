@@ -1,7 +1,8 @@
 //! `--secret` and `--config`: `NAME`, or `source=…,target=…,uid=…,gid=…,mode=…`.
 
+use skep_model::engine::container_spec::FileTarget;
+
 use super::csv;
-use crate::model::engine::container_spec::FileTarget;
 
 /// A secret or config, by name, and the file that it becomes.
 #[derive(Clone, Debug, PartialEq)]

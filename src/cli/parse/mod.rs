@@ -3,14 +3,14 @@
 //! Each error message is what Docker prints after `invalid argument "…" for "--flag" flag:`.
 //! Nothing here reads files, the environment or sockets.
 
-pub mod csv;
-pub mod device;
-pub mod file_ref;
-pub mod mount;
-pub mod network;
-pub mod port;
-pub mod tmpfs;
-pub mod value;
+pub(crate) mod csv;
+pub(crate) mod device;
+pub(crate) mod file_ref;
+pub(crate) mod mount;
+pub(crate) mod network;
+pub(crate) mod port;
+pub(crate) mod tmpfs;
+pub(crate) mod value;
 pub mod words;
 
 use argh::{FlagInfo, FlagInfoKind};

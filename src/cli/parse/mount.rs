@@ -1,9 +1,10 @@
 //! `--mount type=bind,source=/a,target=/b,readonly`.
 
+use skep_model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
+use skep_model::engine::{Driver, Labels};
+use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+
 use super::{csv, value};
-use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
-use crate::model::engine::{Driver, Labels};
-use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 /// Boolean keys that may appear without a value.
 const BOOLEAN_KEYS: [&str; 7] = [

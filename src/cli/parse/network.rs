@@ -1,7 +1,8 @@
 //! `--network NAME` and `--network name=…,alias=…,ip=…,driver-opt=k=v`.
 
+use skep_model::engine::task::NetworkAttachmentConfig;
+
 use super::csv;
-use crate::model::engine::task::NetworkAttachmentConfig;
 
 /// Parses one network attachment.
 pub(crate) fn parse(text: &str) -> Result<NetworkAttachmentConfig, String> {

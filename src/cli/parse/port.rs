@@ -4,8 +4,9 @@
 
 use std::net::IpAddr;
 
+use skep_model::engine::service::PortConfig;
+
 use super::{csv, network};
-use crate::model::engine::service::PortConfig;
 
 /// Expands one `--publish` value into its ports.
 pub(crate) fn parse(text: &str) -> Result<Vec<PortConfig>, String> {

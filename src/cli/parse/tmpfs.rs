@@ -1,7 +1,7 @@
 //! `--tmpfs PATH[:OPTION,...]`.
 
-use crate::model::engine::container_spec::{Mount, TmpfsOptions};
-use crate::model::service::check_tmpfs_option;
+use skep_model::engine::container_spec::{Mount, TmpfsOptions};
+use skep_model::service::check_tmpfs_option;
 
 /// A tmpfs mount with the kernel's mount options.
 pub(crate) fn parse(text: &str) -> Result<Mount, String> {

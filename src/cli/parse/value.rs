@@ -3,14 +3,14 @@
 
 use std::net::IpAddr;
 
-use crate::base::{duration, units};
-use crate::compose::stack::ResolveImage;
-use crate::model::engine::container_spec::Ulimit;
-use crate::model::network::{Subnet, SubnetError};
-use crate::model::service::HOST_GATEWAY;
+use skep_base::{duration, units};
+use skep_compose::stack::ResolveImage;
+use skep_model::engine::container_spec::Ulimit;
+use skep_model::network::{Subnet, SubnetError};
+use skep_model::service::HOST_GATEWAY;
 
 /// `key=value` of `--filter`.
-pub type Filter = (String, String);
+pub(crate) type Filter = (String, String);
 
 /// An unsigned number.
 pub(crate) fn uint(text: &str) -> Result<u64, String> {
@@ -157,7 +157,7 @@ pub(crate) fn ulimit(text: &str) -> Result<Ulimit, String> {
     let Some((name, limits)) = text.split_once('=') else {
         return Err(format!("invalid ulimit argument: {text}"));
     };
-    if !crate::model::service::is_ulimit_name(name) {
+    if !skep_model::service::is_ulimit_name(name) {
         return Err(format!("invalid ulimit type: {name}"));
     }
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));

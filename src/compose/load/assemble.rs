@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::BTreeMap;
+
 use super::document::Document;
 use super::environment::Environment;
 use super::extends::Extends;
@@ -11,8 +13,7 @@ use super::reader::{Reader, Source};
 use super::session::Session;
 use super::yaml::{self, Yaml};
 use super::{limits, schema};
-use crate::base::collections::BTreeMap;
-use crate::compose::node::{Location, Node, Value};
+use crate::node::{Location, Node, Value};
 
 /// The top-level keys whose entries `include` imports.
 const SECTIONS: [&str; 6] = ["services", "networks", "volumes", "secrets", "configs", "models"];

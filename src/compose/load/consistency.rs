@@ -1,9 +1,10 @@
 //! Checks the rules that involve several keys: references, dependency cycles and conflicts.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+
 use super::session::Session;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::compose::node::{Node, Value};
-use crate::compose::project::{SECTIONS, references};
+use crate::node::{Node, Value};
+use crate::project::{SECTIONS, references};
 
 /// Service keys, and the keys under `deploy` that set the same thing.
 const SYNONYMS: [(&str, &[&str]); 5] = [

@@ -4,12 +4,13 @@
 
 use std::mem::take;
 
+use skep_base::collections::BTreeMap;
+
 use super::kind::{self, Field, Kind, Parse};
 use super::ports::without_brackets;
 use super::session::{KeyPath, Session, Size};
 use super::{command, limits, schema};
-use crate::base::collections::BTreeMap;
-use crate::compose::node::{Location, Node, Value};
+use crate::node::{Location, Node, Value};
 
 const SCALAR: &str = "a single value";
 

@@ -7,9 +7,9 @@ use super::environment::Environment;
 use super::paths::directory_of;
 use super::reader::{Reader, Source};
 use super::session::Session;
-use crate::compose::diagnostic::COMMAND_LINE;
-use crate::compose::node::Location;
-use crate::compose::project::is_enabled;
+use crate::diagnostic::COMMAND_LINE;
+use crate::node::Location;
+use crate::project::is_enabled;
 
 /// The names of a Compose file, in order of preference.
 const NAMES: [&str; 4] =
@@ -27,7 +27,7 @@ const OVERRIDE_NAMES: [&str; 4] = [
 const STACK_NAMES: [&str; 2] = ["docker-stack.yml", "stack.yml"];
 
 /// The file name that stands for standard input.
-pub(crate) const STANDARD_INPUT: &str = "-";
+pub const STANDARD_INPUT: &str = "-";
 
 /// The inputs of a project.
 #[derive(Debug)]

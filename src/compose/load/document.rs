@@ -1,13 +1,14 @@
 //! Turns one parsed YAML document into interpolated nodes in long syntax.
 
+use skep_base::collections::BTreeMap;
+
 use super::convert;
 use super::environment::Environment;
 use super::interpolate::interpolate;
 use super::reader::Source;
 use super::session::{KeyPath, Session, Size};
 use super::yaml::{Content, MergeTag, Yaml};
-use crate::base::collections::BTreeMap;
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// One YAML document of a Compose file.
 #[derive(Debug)]

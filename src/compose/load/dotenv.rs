@@ -1,10 +1,11 @@
 //! Parses `.env`, `env_file` and `label_file`. These hold passwords, so no diagnostic quotes them.
 
+use skep_base::collections::BTreeMap;
+
 use super::interpolate::{Lookup, interpolate};
 use super::reader::Source;
 use super::session::{Session, Size};
-use crate::base::collections::BTreeMap;
-use crate::compose::node::{Location, Node, Value};
+use crate::node::{Location, Node, Value};
 
 /// How the values of a file are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 use std::cell::RefCell;
 use std::path::Path;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+
 use super::dotenv::{self, Format};
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// Variables in layers. An included project adds a layer below those of the including one.
 #[derive(Debug, Default)]

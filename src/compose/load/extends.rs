@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::BTreeMap;
+
 use super::assemble::{ParsedFile, apply};
 use super::document::Document;
 use super::environment::Environment;
@@ -10,8 +12,7 @@ use super::paths::directory_of;
 use super::reader::{Reader, Source};
 use super::session::{Session, Size};
 use super::{limits, schema};
-use crate::base::collections::BTreeMap;
-use crate::compose::node::{Location, Node, Value};
+use crate::node::{Location, Node, Value};
 
 /// The services of one file.
 #[derive(Debug, Default)]

@@ -3,11 +3,12 @@
 
 use std::mem::take;
 
+use skep_base::collections::{BTreeMap, Entry};
+
 use super::kind::{self, Field, IfAbsent, Kind};
 use super::schema;
 use super::session::{KeyPath, Session};
-use crate::base::collections::{BTreeMap, Entry};
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 pub(super) fn finish(root: &mut Node, session: &mut Session) {
     for section in ["services", "networks", "volumes", "secrets", "configs", "models"] {

@@ -2,7 +2,7 @@
 
 use super::limits;
 use super::session::{Session, Size};
-use crate::compose::node::Location;
+use crate::node::Location;
 
 /// Returns the value of a variable.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;

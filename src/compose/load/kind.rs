@@ -1,6 +1,6 @@
 //! The vocabulary in which `schema.rs` describes the Compose specification.
 
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// Converts a scalar, given with its text. The error names the expected form and never the value.
 pub(super) type Parse = fn(&str, &Node) -> Result<Value, String>;

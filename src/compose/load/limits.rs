@@ -1,7 +1,7 @@
 //! The limits on input. Past any of them, loading fails with an error that names the limit.
 
 /// Bytes in one file, and in one value after interpolation.
-pub(crate) const FILE_BYTES_MAX: usize = 4 << 20;
+pub const FILE_BYTES_MAX: usize = 4 << 20;
 
 /// Different files that one project reads.
 pub(crate) const FILES_MAX: usize = 1000;

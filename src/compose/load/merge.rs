@@ -2,9 +2,10 @@
 //!
 //! A `logging` section with another driver replaces the earlier one.
 
+use skep_base::collections::Entry;
+
 use super::kind::Kind;
-use crate::base::collections::Entry;
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// Removes the key at `path`, as `!reset` and `!override` require.
 pub(super) fn discard(node: &mut Node, path: &[String]) {

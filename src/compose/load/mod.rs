@@ -45,19 +45,19 @@ use std::path::{Path, PathBuf};
 
 use assemble::{Assembler, ParsedFile};
 use discover::Inputs;
+pub use discover::STANDARD_INPUT;
+use environment::Environment;
+use reader::Reader;
+pub use reduce::Need;
+use reduce::Reduction;
+pub use reduce::remove_unused;
+use session::Session;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use yaml::Content;
 
 use super::diagnostic::Diagnostics;
 use super::node::{Location, Node};
 use super::project::{Files, Project, is_enabled};
-use crate::base::collections::{BTreeMap, BTreeSet};
-pub(crate) use discover::STANDARD_INPUT;
-use environment::Environment;
-use reader::Reader;
-pub(crate) use reduce::Need;
-use reduce::Reduction;
-pub(crate) use reduce::remove_unused;
-use session::Session;
-use yaml::Content;
 
 /// The variable that holds the project's name.
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
@@ -95,7 +95,7 @@ pub struct Options {
 }
 
 /// Loads a project. It is `None` exactly if the diagnostics contain an error.
-pub(crate) fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
+pub fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
     let mut session = Session::new(options.skip_interpolation);
     let mut reader = Reader::new(files, &options.working_directory);
     let project = load_project(options, &mut reader, &mut session);

@@ -1,9 +1,10 @@
 //! Makes explicit what the merged files imply: names, the default network and dependencies.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+
 use super::session::Session;
 use super::short::mapping;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// Removes the services that are in no active profile, and returns them.
 pub(super) fn apply_profiles(root: &mut Node, active: &BTreeSet<&str>) -> BTreeMap<String, Node> {

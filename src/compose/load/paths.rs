@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use super::session::{Session, Size};
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 /// The keys whose values are paths, apart from the sources of bind mounts.
 const PATH_KEYS: &[&[&str]] = &[

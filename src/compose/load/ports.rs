@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::limits;
 use super::short::mapping;
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 const ERR_INVALID_PORT: &str =
     "expected a port from 1 to 65535, or an ascending range such as 8000-8010";

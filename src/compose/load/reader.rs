@@ -4,13 +4,14 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::text_file::{self, InvalidText};
+
 use super::limits;
 use super::paths::clean;
 use super::session::{Session, Size};
-use crate::base::collections::BTreeMap;
-use crate::base::text_file::{self, InvalidText};
-use crate::compose::node::Location;
-use crate::compose::project::Files;
+use crate::node::Location;
+use crate::project::Files;
 
 /// The text of a file.
 #[derive(Clone, Debug)]

@@ -4,11 +4,12 @@
 //! files, because it can decide a selected service's aliases, mode and node. No step reports an error
 //! in it, or in a definition that only skipped services use.
 
+use skep_base::collections::BTreeSet;
+
 use super::Options;
-use crate::base::collections::BTreeSet;
-use crate::compose::node::Node;
-use crate::compose::project::{SECTIONS, closure, references};
-use crate::compose::stack::CONTAINER_PREFIX;
+use crate::node::Node;
+use crate::project::{SECTIONS, closure, references};
+use crate::stack::CONTAINER_PREFIX;
 
 /// What a command needs of the services that it selects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -77,7 +78,7 @@ fn dependencies(root: &Node, key: &str) -> Vec<String> {
 }
 
 /// Removes the networks, volumes, secrets and configs that no service uses.
-pub(crate) fn remove_unused(root: &mut Node) {
+pub fn remove_unused(root: &mut Node) {
     for (section, _) in SECTIONS {
         let used = root.entries_at("services").flat_map(|it| references(it.1, section));
         let used: BTreeSet<String> = used.map(|it| it.0.to_owned()).collect();

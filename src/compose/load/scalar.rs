@@ -4,10 +4,11 @@
 
 use std::path::Path;
 
+use skep_base::duration::{format_duration, parse_positive_duration};
+use skep_base::units::{parse_float, parse_ram};
+
 use super::paths::clean;
-use crate::base::duration::{format_duration, parse_positive_duration};
-use crate::base::units::{parse_float, parse_ram};
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 type Parsed = Result<Value, String>;
 
@@ -19,7 +20,7 @@ pub(super) fn boolean(text: &str, _: &Node) -> Parsed {
     parse_boolean(text).map_or_else(|| expected(None, "true or false"), |it| Ok(Value::Bool(it)))
 }
 
-pub(in crate::compose) fn parse_boolean(text: &str) -> Option<bool> {
+pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "yes" | "y" | "on" => Some(true),
         "false" | "no" | "n" | "off" => Some(false),

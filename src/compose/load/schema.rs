@@ -9,7 +9,7 @@ use super::kind::Kind::{
 };
 use super::kind::{IfAbsent, key};
 use super::{ports, scalar, short};
-use crate::compose::node::Node;
+use crate::node::Node;
 
 const BOOL: Kind = Scalar(scalar::boolean);
 const INT: Kind = Scalar(scalar::integer);

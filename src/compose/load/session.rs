@@ -1,10 +1,11 @@
 //! The state that all loading steps share: the diagnostics, and the size of the project so far.
 
+use skep_base::collections::BTreeSet;
+use skep_base::nearest::nearest;
+
 use super::limits;
-use crate::base::collections::BTreeSet;
-use crate::base::nearest::nearest;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::node::{Location, Node, Value};
+use crate::diagnostic::Diagnostics;
+use crate::node::{Location, Node, Value};
 
 /// Longer names get no suggestion, because computing one takes quadratic time.
 const SUGGESTION_BYTES_MAX: usize = 64;

@@ -2,7 +2,7 @@
 //!
 //! Unlike in Compose, a source of one letter is a volume and not a Windows drive.
 
-use crate::compose::node::{Node, Value};
+use crate::node::{Node, Value};
 
 type Expanded = Result<Value, String>;
 

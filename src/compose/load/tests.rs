@@ -5,10 +5,10 @@ use std::io;
 
 use expect_test::expect;
 use serde_json::json;
+use skep_base::rng::Rng;
 
 use super::*;
-use crate::base::rng::Rng;
-use crate::compose::print::{Format, print, remove_profiles};
+use crate::print::{Format, print, remove_profiles};
 
 /// Files by their path relative to [`DIRECTORY`].
 struct MemoryFiles(BTreeMap<PathBuf, Vec<u8>>);
@@ -112,7 +112,7 @@ fn awkward_strings_survive_printing() {
     for (key, value) in entries {
         writeln!(text, "  ? {}\n  : {value}", json!(key)).unwrap();
     }
-    let text = crate::base::escape::multi_line(&text);
+    let text = skep_base::escape::multi_line(&text);
     assert_yaml_loads_again(project(&defaults(), &[("compose.yaml", &*text)]));
 }
 

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
+use skep_base::collections::BTreeMap;
 
 use super::limits;
 use super::reader::Source;
 use super::session::{Session, Size};
-use crate::base::collections::BTreeMap;
 
 /// A value and the line of its key or list item. Aliases share their target.
 #[derive(Clone, Debug)]

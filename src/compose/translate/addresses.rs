@@ -2,12 +2,13 @@
 
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeMap;
+use skep_model::network::Subnet;
+use skep_model::service::LABEL_RESERVED_ADDRESSES;
+
 use super::Scope;
 use super::field::Field;
-use crate::base::collections::BTreeMap;
-use crate::compose::stack::Service;
-use crate::model::network::Subnet;
-use crate::model::service::LABEL_RESERVED_ADDRESSES;
+use crate::stack::Service;
 
 /// The address in a service's `settings` for a network, or an empty string.
 pub(super) fn parse(settings: &Field<'_>, network: &Field<'_>) -> String {

@@ -1,12 +1,13 @@
 //! The `build` section of a service.
 
+use skep_model::image::platform::Platform;
+
 use super::Scope;
 use super::field::Field;
-use crate::compose::stack::{Build, Defaults};
-use crate::model::image::platform::Platform;
+use crate::stack::{Build, Defaults};
 
 /// Compose's name for the image of a service that names none.
-pub(crate) fn default_image(project: &str, key: &str) -> String {
+pub fn default_image(project: &str, key: &str) -> String {
     format!("{project}-{key}").to_lowercase()
 }
 

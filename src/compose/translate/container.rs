@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
-use super::field::Field;
-use super::{Scope, sharing};
-use crate::compose::stack::Defaults;
-use crate::model::compose_labels::{CONTAINER_NAME, EXPOSE, parse_ports};
-use crate::model::engine::Labels;
-use crate::model::engine::container_spec::{
+use skep_model::compose_labels::{CONTAINER_NAME, EXPOSE, parse_ports};
+use skep_model::engine::Labels;
+use skep_model::engine::container_spec::{
     ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Privileges, Ulimit,
 };
-use crate::model::image::reference::Reference;
-use crate::model::service::HOST_GATEWAY;
+use skep_model::image::reference::Reference;
+use skep_model::service::HOST_GATEWAY;
+
+use super::field::Field;
+use super::{Scope, sharing};
+use crate::stack::Defaults;
 
 /// How the placeholders of Docker Swarm's templates start.
 const PLACEHOLDERS: [&str; 4] = [".Service.", ".Node.", ".Task.", "index .Service."];
@@ -191,7 +192,7 @@ fn hostname(scope: &Scope<'_>, service: &Field<'_>, sysctls: &mut Labels) -> Str
 
 /// Quotes each `{{` that does not start a placeholder of Docker Swarm. Applications such as
 /// Watchtower take their own templates from the environment.
-pub(crate) fn escape(value: &str) -> String {
+pub fn escape(value: &str) -> String {
     let mut parts = value.split("{{");
     let mut escaped = parts.next().unwrap_or_default().to_owned();
     for part in parts {
@@ -251,7 +252,7 @@ fn dns(service: &Field<'_>) -> DnsConfig {
 }
 
 /// The name in the form `CAP_NET_ADMIN` or `ALL`.
-pub(crate) fn capability(name: &str) -> String {
+pub fn capability(name: &str) -> String {
     match name.trim().to_uppercase() {
         name if name == "ALL" || name.starts_with("CAP_") => name,
         name => format!("CAP_{name}"),

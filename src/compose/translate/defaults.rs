@@ -1,13 +1,14 @@
 //! What `compose up` and `stack deploy` add to a service, and the warning for the wrong command.
 
+use skep_base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
+use skep_model::compose_labels::{CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON};
+use skep_model::engine::service::PortConfig;
+use skep_model::service::RestartPolicy;
+
 use super::Scope;
 use super::field::Field;
-use crate::base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
-use crate::compose::node::Node;
-use crate::compose::stack::{Condition, Defaults, Dependency, Service};
-use crate::model::compose_labels::{CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON};
-use crate::model::engine::service::PortConfig;
-use crate::model::service::RestartPolicy;
+use crate::node::Node;
+use crate::stack::{Condition, Defaults, Dependency, Service};
 
 /// Adds Compose's labels and defaults to the service that the file calls `key`.
 pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service) {

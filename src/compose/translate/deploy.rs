@@ -3,15 +3,16 @@
 //!
 //! `platform` becomes a constraint. A 64-bit node satisfies a 32-bit platform of its family.
 
-use super::field::Field;
-use crate::base::units::NANO_CPUS;
-use crate::compose::stack::{ARCHITECTURE_CONSTRAINT, Defaults};
-use crate::model::engine::Empty;
-use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateConfig};
-use crate::model::engine::task::{
+use skep_base::units::NANO_CPUS;
+use skep_model::engine::Empty;
+use skep_model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateConfig};
+use skep_model::engine::task::{
     DiscreteGenericResource, GenericResource, Limit, Placement, PlacementPreference,
     ResourceRequirements, Resources, RestartPolicy, SpreadOver,
 };
+
+use super::field::Field;
+use crate::stack::{ARCHITECTURE_CONSTRAINT, Defaults};
 
 /// The kernel's default for `cpu_period`, in microseconds.
 const CPU_PERIOD: i64 = 100_000;

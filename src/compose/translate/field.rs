@@ -3,14 +3,15 @@
 use std::cell::RefCell;
 use std::fmt::Display;
 
-use crate::base::collections::BTreeSet;
-use crate::base::duration::parse_positive_duration;
-use crate::base::units::{parse_cpus, parse_ram};
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::load::scalar::parse_boolean;
-use crate::compose::node::{Node, Value};
-use crate::compose::stack::Origin;
-use crate::model::engine::Labels;
+use skep_base::collections::BTreeSet;
+use skep_base::duration::parse_positive_duration;
+use skep_base::units::{parse_cpus, parse_ram};
+use skep_model::engine::Labels;
+
+use crate::diagnostic::Diagnostics;
+use crate::load::scalar::parse_boolean;
+use crate::node::{Node, Value};
+use crate::stack::Origin;
 
 /// The state that all fields of one translation share.
 #[derive(Default)]

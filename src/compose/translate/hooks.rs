@@ -1,10 +1,11 @@
 //! Stores a service's `post_start` and `pre_stop` hooks in its labels, so that `stop` and `start` find
 //! them without the file.
 
+use skep_model::compose_labels::{POST_START, PRE_STOP};
+use skep_model::engine::Labels;
+use skep_model::engine::exec::ExecCreate;
+
 use super::field::Field;
-use crate::model::compose_labels::{POST_START, PRE_STOP};
-use crate::model::engine::Labels;
-use crate::model::engine::exec::ExecCreate;
 
 pub(super) fn add_labels(service: &Field<'_>, labels: &mut Labels) {
     for (key, label) in [("post_start", POST_START), ("pre_stop", PRE_STOP)] {

@@ -2,7 +2,7 @@
 
 use super::Scope;
 use super::field::Field;
-use crate::compose::node::Node;
+use crate::node::Node;
 
 /// Whether this entry of `ipam.config` is for IPv6.
 pub(super) fn is_pool(pool: &Node) -> bool {

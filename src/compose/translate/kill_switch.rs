@@ -3,13 +3,14 @@
 //! A service without members keeps its choices in service labels, which restart no task, until a
 //! container of another project joins it.
 
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::image::reference::Reference;
+use skep_model::network::Subnet;
+use skep_model::service::sharing::{LABEL_ALLOWED_SUBNETS, SHAREABLE, can_change_routes};
+
 use super::field::Field;
-use crate::compose::node::Value;
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::image::reference::Reference;
-use crate::model::network::Subnet;
-use crate::model::service::sharing::{LABEL_ALLOWED_SUBNETS, SHAREABLE, can_change_routes};
+use crate::node::Value;
 
 /// `true` or `false`. `run --label` sets it on the container.
 const LABEL_KILL_SWITCH: &str = "skep.kill-switch";
@@ -53,7 +54,7 @@ pub(super) fn set(field: &Field<'_>, spec: &mut ServiceSpec) {
 }
 
 /// Makes the network shareable, with the kill switch that the service's file asks for.
-pub(crate) fn share_network(spec: &mut ServiceSpec) {
+pub fn share_network(spec: &mut ServiceSpec) {
     let kill_switch = is_on(spec);
     let container = spec.task_template.container_spec.get_or_insert_default();
     (container.network_mode, container.kill_switch) = (SHAREABLE.to_owned(), kill_switch);

@@ -25,18 +25,20 @@ mod tests;
 
 use std::path::{Component, Path, PathBuf};
 
-pub(crate) use self::build::default_image;
-pub(crate) use self::container::{capability, escape as escape_templates};
+use skep_base::collections::BTreeMap;
+use skep_model::engine::Labels;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::name::Name;
+use skep_model::payload::PayloadKind;
+
+pub use self::build::default_image;
+pub use self::container::{capability, escape as escape_templates};
 use self::field::{Field, Reader};
-pub(crate) use self::kill_switch::share_network;
+pub use self::kill_switch::share_network;
 use super::diagnostic::Diagnostics;
 use super::node::Node;
 use super::project::{Files, Project};
-use super::stack::{Defaults, LABEL_NAMESPACE, Stack};
-use crate::base::collections::BTreeMap;
-use crate::model::engine::Labels;
-use crate::model::name::Name;
-use crate::model::payload::PayloadKind;
+use super::stack::{Defaults, Stack};
 
 /// What the translation of every object needs.
 struct Scope<'a> {
@@ -94,7 +96,7 @@ impl<'a> Scope<'a> {
 }
 
 /// Removes `.` and `..` without reading the file system.
-pub(crate) fn clean(path: &Path) -> PathBuf {
+pub fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for component in path.components() {
         match component {
@@ -108,11 +110,7 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
 
 /// Translates `project`. The stack is only usable if the diagnostics contain no error.
 #[must_use]
-pub(crate) fn translate(
-    project: &Project,
-    files: &dyn Files,
-    defaults: Defaults,
-) -> (Stack, Diagnostics) {
+pub fn translate(project: &Project, files: &dyn Files, defaults: Defaults) -> (Stack, Diagnostics) {
     let reader = Reader::new(project.unneeded());
     let root = reader.root(&project.root);
     let name = root.text("name").unwrap_or_default();

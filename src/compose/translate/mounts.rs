@@ -2,15 +2,16 @@
 
 use std::path::PathBuf;
 
+use skep_base::units::parse_ram;
+use skep_model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
+use skep_model::engine::{Driver, Labels};
+use skep_model::local_data::path_volume_name;
+use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+
 use super::Scope;
 use super::field::{Field, octal};
 use super::standby::Standbys;
-use crate::base::units::parse_ram;
-use crate::compose::stack::{Origin, Service};
-use crate::model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
-use crate::model::engine::{Driver, Labels};
-use crate::model::local_data::path_volume_name;
-use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+use crate::stack::{Origin, Service};
 
 /// Returns the mounts, the relative paths among their sources in resolved form, and their standbys.
 pub(super) fn translate(

@@ -2,17 +2,18 @@
 
 use std::cmp::Reverse;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::compose_labels::{NETWORK, PROJECT};
+use skep_model::engine::network::{Ipam, IpamConfig, NetworkCreate};
+use skep_model::engine::service::PortConfig;
+use skep_model::engine::task::NetworkAttachmentConfig;
+use skep_model::name::Name;
+use skep_model::network::Subnet;
+
 use super::field::Field;
 use super::{Scope, addresses, sharing};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::compose::stack::Defaults;
-use crate::compose::stack::Network;
-use crate::model::compose_labels::{NETWORK, PROJECT};
-use crate::model::engine::network::{Ipam, IpamConfig, NetworkCreate};
-use crate::model::engine::service::PortConfig;
-use crate::model::engine::task::NetworkAttachmentConfig;
-use crate::model::name::Name;
-use crate::model::network::Subnet;
+use crate::stack::Defaults;
+use crate::stack::Network;
 
 /// The networks that every node has.
 const NETWORK_MODES: [&str; 3] = ["host", "bridge", "none"];

@@ -1,10 +1,11 @@
 //! Secrets and configs: their content, and a service's references to them.
 
+use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
+use skep_model::payload::{PayloadKind, check_name};
+
 use super::Scope;
 use super::field::Field;
-use crate::compose::stack::{Defaults, Payload};
-use crate::model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
-use crate::model::payload::{PayloadKind, check_name};
+use crate::stack::{Defaults, Payload};
 
 /// The key that lists objects of this kind, in a service and at the top level.
 pub(super) const fn section(kind: PayloadKind) -> &'static str {

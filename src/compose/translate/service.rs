@@ -1,17 +1,18 @@
 //! Assembles the spec of each service, and its dependencies.
 
+use skep_base::collections::BTreeSet;
+use skep_model::engine::Driver;
+use skep_model::engine::service::{EndpointSpec, ServiceSpec};
+use skep_model::engine::task::TaskSpec;
+use skep_model::image::platform::Platform;
+use skep_model::local_data::LABEL_IMAGE;
+use skep_model::name::Name;
+
 use super::field::Field;
 use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
 };
-use crate::base::collections::BTreeSet;
-use crate::compose::stack::{Condition, Defaults, Dependency, ResolveImage, Service};
-use crate::model::engine::Driver;
-use crate::model::engine::service::{EndpointSpec, ServiceSpec};
-use crate::model::engine::task::TaskSpec;
-use crate::model::image::platform::Platform;
-use crate::model::local_data::LABEL_IMAGE;
-use crate::model::name::Name;
+use crate::stack::{Condition, Defaults, Dependency, ResolveImage, Service};
 
 const LOG_DRIVERS: [&str; 3] = ["json-file", "local", "none"];
 const LOG_OPTIONS: [&str; 2] = ["max-size", "max-file"];

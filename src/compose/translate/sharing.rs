@@ -5,12 +5,13 @@
 //! or removing a member restarts the owner. As in Compose, `up` and `restart` restart the members
 //! with their owner, unless they list it under `depends_on` without `restart: true`.
 
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
+
 use super::Scope;
 use super::field::Field;
-use crate::compose::node::Node;
-use crate::compose::stack::{CONTAINER_PREFIX, Service};
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
+use crate::node::Node;
+use crate::stack::{CONTAINER_PREFIX, Service};
 
 /// The keys, each with its field of a spec.
 type Mode = (&'static str, fn(&mut ContainerSpec) -> &mut String);

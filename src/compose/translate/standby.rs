@@ -1,14 +1,15 @@
 //! `x-skep.standby` of a volume or a mount.
 
+use skep_base::time::Span;
+use skep_model::engine::standby::{StandbyRequest, StandbySettings};
+use skep_model::lease::{LABEL_FAILOVER_AFTER, format_span};
+use skep_model::protocol::delivery::clean_path;
+use skep_model::standby::{LABEL_EXCLUDE, Settings};
+use skep_model::volume::is_bind;
+
 use super::field::Field;
-use crate::base::time::Span;
-use crate::compose::node::Value;
-use crate::compose::stack::Standby;
-use crate::model::engine::standby::{StandbyRequest, StandbySettings};
-use crate::model::lease::{LABEL_FAILOVER_AFTER, format_span};
-use crate::model::protocol::delivery::clean_path;
-use crate::model::standby::{LABEL_EXCLUDE, Settings};
-use crate::model::volume::is_bind;
+use crate::node::Value;
+use crate::stack::Standby;
 
 /// What the mounts of one service ask for.
 #[derive(Default)]

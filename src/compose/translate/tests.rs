@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::translate;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::load::{Need, Options, load};
-use crate::compose::project::Files;
-use crate::compose::stack::{Condition, Defaults, Stack};
+use crate::diagnostic::Diagnostics;
+use crate::load::{Need, Options, load};
+use crate::project::Files;
+use crate::stack::{Condition, Defaults, Stack};
 
 /// A project in `/srv/shop` with this Compose file.
 struct Directory<'a>(&'a str);

@@ -1,8 +1,9 @@
 //! Reports the keys that the translation has not read.
 
+use skep_base::nearest::nearest;
+
 use super::field::Field;
-use crate::base::nearest::nearest;
-use crate::compose::node::Value;
+use crate::node::Value;
 
 /// Keys that do not change what an application does, and why they have no effect.
 const IGNORED_KEYS: &[(&[&str], &str)] = &[

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::{Config, Options};
 
 /// Applies a file. An error must name a line.
-pub(crate) fn config(bytes: &[u8]) {
+pub fn config(bytes: &[u8]) {
     let Ok(options) = Options::parse(&[]) else { unreachable!("no flag is required") };
     let mut config = Config::from_flags(options);
     match config.apply_file(Path::new("daemon.json"), bytes, &[], None) {

@@ -5,7 +5,7 @@
 
 mod docker_keys;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod json;
 mod settings;
 #[cfg(test)]
@@ -16,13 +16,13 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use log::LevelFilter;
+use skep_base::{escape, text_file};
+use skep_host::images::ProxyConfig;
 
 use self::json::{Node, Problem, Value};
 use self::settings::Setting;
 use super::options::{DATA_ROOT_DEFAULT, Options};
 use super::storage::identity::Identity;
-use crate::base::{escape, text_file};
-use crate::host::images::ProxyConfig;
 
 /// The default file. Unlike one that the user names, it may be missing.
 const FILE_DEFAULT: &str = "/etc/skep/daemon.json";

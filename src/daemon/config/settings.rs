@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use log::LevelFilter;
+use skep_base::nearest::nearest;
+use skep_host::images::ProxyConfig;
 
 use super::json::{Node, Problem, Value};
 use super::{Config, docker_keys};
-use crate::base::nearest::nearest;
-use crate::daemon::options;
-use crate::host::images::ProxyConfig;
+use crate::options;
 
 /// The keys that skep applies, and the flags that override them.
 const KEYS: [(&str, Option<&str>); 13] = [

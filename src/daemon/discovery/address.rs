@@ -5,10 +5,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::writer::StateWriter;
-use crate::host::net::address;
-use crate::model::address::{host_of, port_of};
+use skep_host::net::address;
+use skep_model::address::{host_of, port_of};
+
+use crate::storage::identity::Identity;
+use crate::storage::writer::StateWriter;
 
 /// This node's best guess at its own address.
 #[derive(Clone, Copy, Debug)]

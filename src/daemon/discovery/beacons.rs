@@ -5,7 +5,7 @@
 //! that the leader looks for missing nodes just after gossip has started. It then stops, because
 //! they may be off permanently, and they send their own beacons when they return.
 
-use crate::base::time::{Span, Time};
+use skep_base::time::{Span, Time};
 
 /// Delay before the first beacon. Elections and reconnects normally finish sooner.
 const INITIAL_DELAY: Span = Span::from_secs(3);

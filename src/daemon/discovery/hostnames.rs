@@ -6,8 +6,8 @@
 //! later authenticates with its certificate. Lookups stop once all nodes are alive, until the next
 //! start.
 
-use crate::base::collections::BTreeSet;
-use crate::base::time::{Span, Time};
+use skep_base::collections::BTreeSet;
+use skep_base::time::{Span, Time};
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.
 const INITIAL_DELAY: Span = Span::from_secs(10);

@@ -1,7 +1,7 @@
 //! The gossip keys in use, including the grace period of a key that was rotated out.
 
-use crate::base::time::{Span, Time};
-use crate::host::gossip::{Key, Keys};
+use skep_base::time::{Span, Time};
+use skep_host::gossip::{Key, Keys};
 
 /// How long the previous key still decrypts, so that all nodes can learn the new one.
 const OLD_KEY_GRACE: Span = Span::from_secs(60);

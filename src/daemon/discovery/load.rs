@@ -6,14 +6,15 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::{Span, Time};
-use crate::daemon::host::Host;
-use crate::daemon::sink::Sink;
-use crate::host::usage::memory;
-use crate::logic::worker::Worker;
-use crate::model::load::{NodeLoad, SERVICES_MAX, ServiceLoad};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_host::usage::memory;
+use skep_logic::worker::Worker;
+use skep_model::load::{NodeLoad, SERVICES_MAX, ServiceLoad};
+
+use crate::host::Host;
+use crate::sink::Sink;
 
 const ACTION_DELAY: Span = Span::from_secs(2);
 const STARTING_INTERVAL: Span = Span::from_secs(10);
@@ -145,6 +146,6 @@ mod tests {
         let task = |n: u32| (ServiceId::new(n.into()), u32::MAX - n, STARTING_INTERVAL);
         let load = NodeLoad { services: summarize((0..1_000).map(task)), ..NodeLoad::default() };
         assert!(load.services.keys().all(|id| id.0.0 < SERVICES_MAX as u128));
-        assert!(load.to_string().len() <= crate::host::gossip::VALUE_BYTES_MAX);
+        assert!(load.to_string().len() <= skep_host::gossip::VALUE_BYTES_MAX);
     }
 }

@@ -23,28 +23,29 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
+use skep_host::net::address::{all_addresses, has_carrier};
+use skep_logic::store::Store;
+use skep_logic::worker::Worker;
+use skep_model::address::host_of;
+use skep_model::load::NodeLoad;
+use skep_model::protocol::peer::ManagerAddress;
+
 use self::address::LocalAddress;
 use self::beacons::BeaconSchedule;
 pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
 use self::keys::{Keyring, key_id};
 use self::load::Loads;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::daemon::host::Host;
-use crate::daemon::rpc::{Hints, Rpc};
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::node_files::{self, StoredGossip};
-use crate::host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
-use crate::host::net::address::{all_addresses, has_carrier};
-use crate::logic::store::Store;
-use crate::logic::worker::Worker;
-use crate::model::address::host_of;
-use crate::model::load::NodeLoad;
-use crate::model::protocol::peer::ManagerAddress;
+use crate::host::Host;
+use crate::rpc::{Hints, Rpc};
+use crate::sink::Sink;
+use crate::storage::identity::Identity;
+use crate::storage::node_files::{self, StoredGossip};
 
 /// Delay before retrying a failed start.
 const START_RETRY_DELAY: Span = Span::from_secs(30);
@@ -271,7 +272,7 @@ impl Discovery {
 
     /// Handles the result of a hostname lookup, ignoring this host's own addresses.
     pub(crate) fn set_resolved(&mut self, mut resolved: Vec<IpAddr>, known: KnownNodes<'_>) {
-        resolved.retain(|ip| !ip.is_loopback() && !crate::host::net::address::is_local(*ip));
+        resolved.retain(|ip| !ip.is_loopback() && !skep_host::net::address::is_local(*ip));
         if self.resolved != resolved {
             self.resolved = resolved;
             self.update_peers(known);

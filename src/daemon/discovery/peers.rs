@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::host::gossip::Member;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_host::gossip::Member;
 
 /// Maximum number of persisted peer addresses. Any one peer is enough to find the others.
 const PEERS_MAX: usize = 16;

@@ -1,18 +1,19 @@
 //! The API's interface for backups and restores. The CLI encrypts and decrypts the file, so the
 //! daemon handles only the store's snapshot and never sees the passphrase.
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::dns::mdns;
+use skep_logic::manager::io::CommandError;
+use skep_logic::restore;
+use skep_logic::store::Store;
+use skep_model::engine::restore::RestoreStatus;
+
 use super::reads::CurrentState;
 use super::takeover::probe_without_managers;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::Handle;
-use crate::daemon::requests::{Request, RestoreRequest};
-use crate::host::dns::mdns;
-use crate::logic::manager::io::CommandError;
-use crate::logic::restore;
-use crate::logic::store::Store;
-use crate::model::engine::restore::RestoreStatus;
+use crate::error::RequestError;
+use crate::handle::Handle;
+use crate::requests::{Request, RestoreRequest};
 
 /// Timeout for a restore, which writes the whole store.
 const RESTORE_TIMEOUT_SECS: u64 = 120;
@@ -22,16 +23,18 @@ const RESTORE_TIMEOUT_SECS: u64 = 120;
 pub struct Backups<'a>(pub(crate) &'a Handle);
 
 /// The committed state of a manager.
-pub(crate) struct Snapshot {
+pub struct Snapshot {
     /// The encoded store, with all secrets and keys in plaintext.
-    pub(crate) bytes: Vec<u8>,
+    pub bytes: Vec<u8>,
     /// A quorum confirmed that no newer change was committed before the request.
-    pub(crate) confirmed: bool,
+    pub confirmed: bool,
 }
+
+impl_debug!(Snapshot);
 
 impl Backups<'_> {
     /// Encodes this manager's committed state. Without a quorum, that may lack the newest changes.
-    pub(crate) fn snapshot(self) -> Result<Snapshot, RequestError> {
+    pub fn snapshot(self) -> Result<Snapshot, RequestError> {
         let (store, confirmed) = match self.0.read() {
             Ok(CurrentState::Local(_)) => (self.store()?, true),
             Ok(CurrentState::Leader(store)) => (*store, true),
@@ -46,7 +49,7 @@ impl Backups<'_> {
             ) => (self.store()?, false),
             Err(error) => return Err(error),
         };
-        if !matches!(crate::logic::security::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
+        if !matches!(skep_logic::security::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
             let message = "this manager does not have the cluster state yet; use another manager";
             return Err(RequestError::Host(message.to_owned()));
         }
@@ -55,14 +58,14 @@ impl Backups<'_> {
     }
 
     /// Encodes this manager's own store once it is current, for a manager with a full disk.
-    pub(crate) fn current_store(self) -> Result<Vec<u8>, RequestError> {
+    pub fn current_store(self) -> Result<Vec<u8>, RequestError> {
         self.0.read_locally()?;
         self.store()?.snapshot().map_err(RequestError::host)
     }
 
     /// Makes this host the only manager of the cluster in `snapshot`. Unless `force` is set, fails
     /// if a manager of that cluster still runs.
-    pub(crate) fn restore(
+    pub fn restore(
         self,
         snapshot: Vec<u8>,
         (advertise, listen): (String, String),
@@ -86,7 +89,7 @@ impl Backups<'_> {
     }
 
     /// What is left to do after the latest restore. `None` if the cluster was never restored.
-    pub(crate) fn status(self) -> Result<Option<RestoreStatus>, RequestError> {
+    pub fn status(self) -> Result<Option<RestoreStatus>, RequestError> {
         Ok(restore::status(&self.store()?))
     }
 

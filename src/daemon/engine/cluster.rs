@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::standby;
+use skep_logic::volume_moves::io::Progress;
+use skep_model::security::unlock_key::UnlockKey;
+use skep_model::volume_move::Phase;
+
 use super::backup::Backups;
 use super::reads::CurrentState;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::Handle;
-use crate::daemon::requests::{LockChange, Request, Tokens, TrustChange};
-use crate::daemon::rpc::RpcClient;
-use crate::logic::manager::io::{Command, Reply, View};
-use crate::logic::standby;
-use crate::logic::volume_moves::io::Progress;
-use crate::model::security::unlock_key::UnlockKey;
-use crate::model::volume_move::Phase;
+use crate::error::RequestError;
+use crate::handle::Handle;
+use crate::requests::{LockChange, Request, Tokens, TrustChange};
+use crate::rpc::RpcClient;
 
 /// The cluster, as this node sees it.
 pub trait Cluster {

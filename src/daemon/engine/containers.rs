@@ -5,29 +5,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use skep_archive::Tree;
+use skep_base::id::{NodeId, TaskId};
+use skep_host::runtime::container_fs::{ContainerFs, ReadOnly};
+use skep_host::runtime::{self, ContainerInputs, ImageView, Runtime};
+use skep_host::usage::ContainerReader;
+use skep_logic::worker::{Containers, LocalCommand};
+use skep_model::engine::stats::Stats;
+use skep_model::engine::usage::ContainerUsage;
+use skep_model::host_error::HostError;
+use skep_model::local_data::DataLabels;
+use skep_model::process::Process;
+use skep_model::protocol::peer::{ExecRequest, LogsRequest};
+use skep_model::service::TaskSpec;
+use skep_model::task::Task;
+
 use super::cluster::Cluster;
 use super::membership::Membership;
-use crate::archive::Tree;
-use crate::base::id::{NodeId, TaskId};
-use crate::daemon::error::RequestError;
-use crate::daemon::executor::execs::{self, ExecClient};
-use crate::daemon::executor::inspect::ContainerDetails;
-use crate::daemon::executor::logs::{BATCHES_MAX, LocalLogs, LogSource, LogsError, RemoteLogs};
-use crate::daemon::handle::{Handle, SwarmState};
-use crate::daemon::host::Host;
-use crate::daemon::requests::Request;
-use crate::host::runtime::container_fs::{ContainerFs, ReadOnly};
-use crate::host::runtime::{self, ContainerInputs, ImageView, Runtime};
-use crate::host::usage::ContainerReader;
-use crate::logic::worker::{Containers, LocalCommand};
-use crate::model::engine::stats::Stats;
-use crate::model::engine::usage::ContainerUsage;
-use crate::model::host_error::HostError;
-use crate::model::local_data::DataLabels;
-use crate::model::process::Process;
-use crate::model::protocol::peer::{ExecRequest, LogsRequest};
-use crate::model::service::TaskSpec;
-use crate::model::task::Task;
+use crate::error::RequestError;
+use crate::executor::execs::{self, ExecClient};
+use crate::executor::inspect::ContainerDetails;
+use crate::executor::logs::{BATCHES_MAX, LocalLogs, LogSource, LogsError, RemoteLogs};
+use crate::handle::{Handle, SwarmState};
+use crate::host::Host;
+use crate::requests::Request;
 
 /// This node's tasks and their containers.
 pub trait LocalContainers {
@@ -111,19 +112,19 @@ pub struct LocalContainer<'a> {
 
 impl LocalContainer<'_> {
     /// Returns false if the container has already exited.
-    pub(crate) fn signal(self, signal: i32) -> Result<bool, HostError> {
+    pub fn signal(self, signal: i32) -> Result<bool, HostError> {
         Ok(self.runtime.signal(self.task, signal)?)
     }
 
     /// Resumes the container if it is paused, and sends `signal` or else its stop signal.
-    pub(crate) fn stop(self, signal: Option<i32>) -> Result<bool, HostError> {
+    pub fn stop(self, signal: Option<i32>) -> Result<bool, HostError> {
         let Some(signal) = signal else { return Ok(self.runtime.stop(self.task)?) };
         self.runtime.thaw(self.task);
         self.signal(signal)
     }
 
     /// Freezes or thaws the container. Returns false if it is in that state already.
-    pub(crate) fn set_paused(self, paused: bool) -> Result<bool, HostError> {
+    pub fn set_paused(self, paused: bool) -> Result<bool, HostError> {
         match (self.runtime.is_paused_by_user(self.task), paused) {
             (false, true) => self.runtime.pause_for_user(self.task)?,
             (true, false) => self.runtime.thaw(self.task),
@@ -132,33 +133,33 @@ impl LocalContainer<'_> {
         Ok(true)
     }
 
-    pub(crate) fn kill(self) -> Result<bool, HostError> {
+    pub fn kill(self) -> Result<bool, HostError> {
         Ok(self.runtime.kill(self.task)?)
     }
 
-    pub(crate) fn processes(self, pid: u32) -> Vec<Process> {
+    pub fn processes(self, pid: u32) -> Vec<Process> {
         ContainerReader::new(self.runtime, self.task, pid).processes()
     }
 
-    pub(crate) fn stats(self, pid: u32, node_memory: u64) -> Option<Stats> {
+    pub fn stats(self, pid: u32, node_memory: u64) -> Option<Stats> {
         ContainerReader::new(self.runtime, self.task, pid).stats(node_memory)
     }
 
-    pub(crate) fn usage(self, pid: u32, node_memory: u64) -> Option<ContainerUsage> {
+    pub fn usage(self, pid: u32, node_memory: u64) -> Option<ContainerUsage> {
         ContainerReader::new(self.runtime, self.task, pid).usage(node_memory)
     }
 
-    pub(crate) fn writable_layer_bytes(self) -> u64 {
+    pub fn writable_layer_bytes(self) -> u64 {
         self.runtime.writable_layer_bytes(self.task)
     }
 
     /// Returns the number of bytes freed.
-    pub(crate) fn remove_writable_layer(self) -> Result<u64, HostError> {
+    pub fn remove_writable_layer(self) -> Result<u64, HostError> {
         Ok(self.runtime.remove_writable_layer(self.task)?)
     }
 
     /// `None` for the exited container of a swarm service, and for one whose creation has failed.
-    pub(crate) fn files(self, task: &Task) -> Result<Option<ContainerFiles>, HostError> {
+    pub fn files(self, task: &Task) -> Result<Option<ContainerFiles>, HostError> {
         let running = self.runtime.container_fs(self.task)?;
         if running.is_some() || !task.kind().is_compose() {
             return Ok(running.map(ContainerFiles));
@@ -178,20 +179,22 @@ impl LocalContainer<'_> {
 }
 
 /// The files of a container as its processes see them. Keeps its mounts attached.
-pub(crate) struct ContainerFiles(ContainerFs);
+pub struct ContainerFiles(ContainerFs);
+
+impl_debug!(ContainerFiles);
 
 impl ContainerFiles {
-    pub(crate) const fn tree(&self) -> &Tree {
+    pub const fn tree(&self) -> &Tree {
         &self.0.tree
     }
 
     /// Resolves all symbolic links in `path`.
-    pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, HostError> {
+    pub fn resolve(&self, path: &Path) -> Result<PathBuf, HostError> {
         Ok(self.0.resolve(path)?)
     }
 
     /// Docker's error message, if the mount that holds `file` is read-only.
-    pub(crate) fn write_refusal(&self, file: &File) -> io::Result<Option<&'static str>> {
+    pub fn write_refusal(&self, file: &File) -> io::Result<Option<&'static str>> {
         Ok(self.0.read_only(file)?.map(|mount| match mount {
             ReadOnly::Root => "container rootfs is marked read-only",
             ReadOnly::Mount => "mounted volume is marked read-only",
@@ -199,17 +202,17 @@ impl ContainerFiles {
     }
 
     /// The user and group that the container was started with.
-    pub(crate) fn user(&self) -> Result<(u32, u32), HostError> {
+    pub fn user(&self) -> Result<(u32, u32), HostError> {
         Ok(self.0.user()?)
     }
 }
 
 /// Checks the settings that otherwise fail only when a node prepares a task.
-pub(crate) fn check_task_spec(spec: &TaskSpec) -> Result<(), String> {
+pub fn check_task_spec(spec: &TaskSpec) -> Result<(), String> {
     runtime::check_task_spec(spec).map_err(|error| error.to_string())
 }
 
 /// This host's number for a signal given as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3`.
-pub(crate) fn parse_signal(text: &str) -> Result<i32, String> {
+pub fn parse_signal(text: &str) -> Result<i32, String> {
     runtime::signals::parse(text).map_err(|error| error.to_string())
 }

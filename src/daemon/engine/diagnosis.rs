@@ -7,19 +7,20 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 
-use super::membership::Membership;
-use super::node::LocalNode;
-use crate::base::sync::Mutex;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::{Handle, SwarmState};
-use crate::daemon::requests::Request;
-use crate::daemon::status::{ProbeTargets, ProxyStatus};
-use crate::host::gossip;
-use crate::host::net::{active_firewall, reachability};
-use crate::model::engine::diagnosis::{
+use skep_base::sync::Mutex;
+use skep_host::gossip;
+use skep_host::net::{active_firewall, reachability};
+use skep_model::engine::diagnosis::{
     GOSSIP, NO_RESPONSE, NameServerProbe, NodeProbes, NodeWarnings, PortProbe, REFUSED, RPC, TUNNEL,
 };
-use crate::model::protocol::tunnel;
+use skep_model::protocol::tunnel;
+
+use super::membership::Membership;
+use super::node::LocalNode;
+use crate::error::RequestError;
+use crate::handle::{Handle, SwarmState};
+use crate::requests::Request;
+use crate::status::{ProbeTargets, ProxyStatus};
 
 /// Maximum number of nodes to probe. The others are reported as not checked.
 const PEERS_MAX: usize = 255;
@@ -41,7 +42,7 @@ pub struct Diagnosis<'a>(pub(crate) &'a Handle);
 
 impl Diagnosis<'_> {
     /// This node's warnings.
-    pub(crate) fn warnings(self) -> NodeWarnings {
+    pub fn warnings(self) -> NodeWarnings {
         // Read first: if a port is applied, the warnings that follow include its refusal.
         let applied_ports = self.proxy_status().unwrap_or_default().applied_ports;
         NodeWarnings { warnings: self.0.warnings(), applied_ports }
@@ -51,7 +52,7 @@ impl Diagnosis<'_> {
     ///
     /// # Errors
     /// If this node is in no swarm, or the event loop does not respond.
-    pub(crate) fn probe(self) -> Result<NodeProbes, RequestError> {
+    pub fn probe(self) -> Result<NodeProbes, RequestError> {
         let request = |reply_tx| Request::ProbeTargets { reply_tx };
         let ProbeTargets { rpc_port, peers, gossip_keys } =
             self.0.send_request_with_timeout(TIMEOUT_SECS, request)?;

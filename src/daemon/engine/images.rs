@@ -1,26 +1,28 @@
 //! The operations that users perform on this node's images. Removals keep the images of tasks, and
 //! writes make room before and after.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
-use crate::daemon::handle::Handle;
-use crate::daemon::storage::records;
-use crate::host::images::{Credentials, ImageError, ImageStore, InUse, PullRequest};
-use crate::logic::image_gc::TaskUse;
-use crate::model::engine::system::{IndexConfig, RegistryConfig};
-use crate::model::engine::task::PullStatus;
-use crate::model::host_error::HostError;
-use crate::model::image::collection::ImageNames;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::ImageRecord;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::{
-    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
-};
-use crate::model::image::variant::ImageVariant;
 use std::io::{self, Read, Write};
 use std::sync::atomic::AtomicBool;
+
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::error_chain;
+use skep_host::images::{Credentials, ImageError, ImageStore, InUse, PullRequest};
+use skep_logic::image_gc::TaskUse;
+use skep_model::engine::system::{IndexConfig, RegistryConfig};
+use skep_model::engine::task::PullStatus;
+use skep_model::host_error::HostError;
+use skep_model::image::collection::ImageNames;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::{
+    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
+};
+use skep_model::image::variant::ImageVariant;
+
+use crate::handle::Handle;
+use crate::storage::records;
 
 type Result<T> = std::result::Result<T, HostError>;
 type WriteArchive = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
@@ -42,23 +44,23 @@ impl<'a> Images<'a> {
         Self { store, node: None }
     }
 
-    pub(crate) fn list(self) -> Vec<ImageRecord> {
+    pub fn list(self) -> Vec<ImageRecord> {
         self.store.list()
     }
 
-    pub(crate) fn resolve(self, name: &str) -> Result<ImageRecord> {
+    pub fn resolve(self, name: &str) -> Result<ImageRecord> {
         Ok(self.store.resolve(name)?)
     }
 
-    pub(crate) fn resolve_for_task(self, name: &str) -> Option<ImageRecord> {
+    pub fn resolve_for_task(self, name: &str) -> Option<ImageRecord> {
         self.store.resolve_for_task(name).ok()
     }
 
-    pub(crate) fn configuration(self, id: Digest) -> Result<Option<Vec<u8>>> {
+    pub fn configuration(self, id: Digest) -> Result<Option<Vec<u8>>> {
         Ok(self.store.configuration(id)?)
     }
 
-    pub(crate) fn history(
+    pub fn history(
         self,
         name: &str,
         image: &ImageRecord,
@@ -68,37 +70,37 @@ impl<'a> Images<'a> {
     }
 
     /// Whether the image with this canonical tag came from an archive, on any node.
-    pub(crate) fn is_loaded(self, tag: String) -> bool {
+    pub fn is_loaded(self, tag: String) -> bool {
         self.store.inventory().iter().any(|it| it.loaded && it.tags.contains(&tag))
     }
 
     /// Whether the image with this ID came from an archive, on any node.
-    pub(crate) fn has_loaded_root(self, id: Digest) -> bool {
+    pub fn has_loaded_root(self, id: Digest) -> bool {
         self.store.inventory().iter().any(|holding| holding.loaded && holding.id == id)
     }
 
     /// The root digest of the image that was loaded on this node under this canonical tag.
-    pub(crate) fn loaded_here(self, tag: String) -> Option<Digest> {
+    pub fn loaded_here(self, tag: String) -> Option<Digest> {
         Some(self.store.inventory().iter().find(|it| it.original && it.tags.contains(&tag))?.digest)
     }
 
-    pub(crate) fn tag(self, name: &str, reference: &Reference) -> Result<()> {
+    pub fn tag(self, name: &str, reference: &Reference) -> Result<()> {
         self.store.tag(name, reference)?;
         Ok(self.store.set_tag_time(reference, jiff::Timestamp::now().as_second())?)
     }
 
-    pub(crate) fn follow_pin(self, pinned: &Reference) -> Result<()> {
+    pub fn follow_pin(self, pinned: &Reference) -> Result<()> {
         self.store.follow_pin(pinned)?;
         self.store.collect_superseded();
         Ok(())
     }
 
     /// When the user has set the tag on this node, in Unix seconds.
-    pub(crate) fn tag_time(self, tag: &Reference) -> Option<i64> {
+    pub fn tag_time(self, tag: &Reference) -> Option<i64> {
         self.store.tag_time(tag)
     }
 
-    pub(crate) fn remove(self, name: &str, force: bool) -> Result<Vec<Removed>> {
+    pub fn remove(self, name: &str, force: bool) -> Result<Vec<Removed>> {
         Ok(self.store.remove(name, force, &self.in_use(TaskUse::History))?)
     }
 
@@ -106,17 +108,13 @@ impl<'a> Images<'a> {
     /// service ran on this node, so that a rollback needs no registry. A copy for failover has no
     /// tag, so it also keeps the untagged images that services refer to. With `all` it keeps the
     /// loaded ones, which no registry can replace.
-    pub(crate) fn prune(
-        self,
-        all: bool,
-        selects: &dyn Fn(&ImageRecord) -> bool,
-    ) -> Result<PruneReport> {
+    pub fn prune(self, all: bool, selects: &dyn Fn(&ImageRecord) -> bool) -> Result<PruneReport> {
         let referenced = self.referenced(&|it| if all { it.loaded } else { it.tags.is_empty() });
         let keeps = |it: &ImageRecord| referenced.contains(&it.id) || !selects(it);
         Ok(self.store.prune(all, &keeps, &self.in_use(TaskUse::Recent))?)
     }
 
-    pub(crate) fn pull(
+    pub fn pull(
         self,
         (reference, platform): (&Reference, Option<&Platform>),
         credentials: Option<&Credentials>,
@@ -136,11 +134,11 @@ impl<'a> Images<'a> {
         Ok(())
     }
 
-    pub(crate) fn active_pulls(self) -> BTreeMap<String, PullStatus> {
+    pub fn active_pulls(self) -> BTreeMap<String, PullStatus> {
         self.store.active_pulls()
     }
 
-    pub(crate) fn load(
+    pub fn load(
         self,
         archive: &mut dyn Read,
         progress: &mut dyn FnMut(PullEvent),
@@ -152,7 +150,7 @@ impl<'a> Images<'a> {
     }
 
     /// Returns the IDs of the images, the size of their archive, and a function that writes it.
-    pub(crate) fn save(
+    pub fn save(
         self,
         names: &[&str],
         platforms: &[Platform],
@@ -168,7 +166,7 @@ impl<'a> Images<'a> {
         Ok((ids, bytes, Box::new(move |out| archive.write_to(out).inspect_err(log))))
     }
 
-    pub(crate) fn distribution(
+    pub fn distribution(
         self,
         image: &Reference,
         login: Option<&Credentials>,
@@ -176,15 +174,15 @@ impl<'a> Images<'a> {
         Ok(self.store.distribution(image, login)?)
     }
 
-    pub(crate) fn local_distribution(self, image: &Reference) -> Option<Distribution> {
+    pub fn local_distribution(self, image: &Reference) -> Option<Distribution> {
         self.store.local_distribution(image)
     }
 
-    pub(crate) fn stored_variants(self, root: Digest) -> Vec<ImageVariant> {
+    pub fn stored_variants(self, root: Digest) -> Vec<ImageVariant> {
         self.store.stored_variants(root)
     }
 
-    pub(crate) fn declared_volumes(
+    pub fn declared_volumes(
         self,
         image: &Reference,
         login: Option<&Credentials>,
@@ -193,20 +191,20 @@ impl<'a> Images<'a> {
     }
 
     /// The time that the builder has recorded, in RFC 3339. May be empty.
-    pub(crate) fn created(self, image: &Reference, login: Option<&Credentials>) -> Result<String> {
+    pub fn created(self, image: &Reference, login: Option<&Credentials>) -> Result<String> {
         Ok(self.store.look_up_configuration(image, login)?.0)
     }
 
-    pub(crate) fn check_login(self, registry: &str, login: &Credentials) -> Result<()> {
+    pub fn check_login(self, registry: &str, login: &Credentials) -> Result<()> {
         Ok(self.store.check_login(registry, login)?)
     }
 
-    pub(crate) fn cache_credentials(self, image: &Reference, login: Credentials) {
+    pub fn cache_credentials(self, image: &Reference, login: Credentials) {
         self.store.cache_credentials(image, login);
     }
 
     /// Adds the insecure registries and the mirrors. `Mirrors` lists only those of Docker Hub.
-    pub(crate) fn describe_registries(self, config: &mut RegistryConfig) {
+    pub fn describe_registries(self, config: &mut RegistryConfig) {
         let settings = self.store.registry_config();
         for name in &settings.insecure {
             if name.contains('/') {

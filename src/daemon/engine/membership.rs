@@ -2,17 +2,18 @@
 
 use std::net::SocketAddr;
 
-use crate::base::id::NodeId;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::{Handle, SwarmState};
-use crate::daemon::requests::{InitRequest, JoinRequest, Request};
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::node_files;
-use crate::host::dns::mdns;
-use crate::host::net::address;
-use crate::model::node::Role;
-use crate::model::protocol::peer::ManagerAddress;
-use crate::model::security::unlock_key::UnlockKey;
+use skep_base::id::NodeId;
+use skep_host::dns::mdns;
+use skep_host::net::address;
+use skep_model::node::Role;
+use skep_model::protocol::peer::ManagerAddress;
+use skep_model::security::unlock_key::UnlockKey;
+
+use crate::error::RequestError;
+use crate::handle::{Handle, SwarmState};
+use crate::requests::{InitRequest, JoinRequest, Request};
+use crate::storage::identity::Identity;
+use crate::storage::node_files;
 
 /// Timeout for `leave`, which first stops and removes this node's tasks. The CLI's timeout is
 /// longer.

@@ -3,31 +3,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_host::dataplane::{Dataplane, DataplaneConfig};
+use skep_host::install::prerequisites;
+use skep_host::net::Net;
+use skep_host::pki::Credentials;
+use skep_host::{floating_ip, usage};
+use skep_logic::image_gc;
+use skep_logic::worker::io::RefusedPort;
+use skep_model::engine::diagnosis::{
+    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_OUTDATED_COPY,
+    KIND_PORT, KIND_STALLED, Warning,
+};
+use skep_model::engine::usage::Usage;
+use skep_model::protocol::control::DataplaneStats;
+use skep_model::protocol::route::ListenKey;
+pub use skep_os::time_zone::zone_rule;
+
 use super::containers::LocalContainers;
 use super::diagnosis::Diagnosis;
 use super::images::Images;
 use super::upgrade::Upgrader;
-use crate::daemon::error::RequestError;
-use crate::daemon::event_log::EventLog;
-use crate::daemon::handle::Handle;
-use crate::daemon::node_info::HostInfo;
-use crate::daemon::requests::Request;
-use crate::daemon::status::NodeStatus;
-use crate::host::dataplane::{Dataplane, DataplaneConfig};
-use crate::host::install::prerequisites;
-use crate::host::net::Net;
-pub(crate) use crate::host::os::time_zone::zone_rule;
-use crate::host::pki::Credentials;
-use crate::host::{floating_ip, usage};
-use crate::logic::image_gc;
-use crate::logic::worker::io::RefusedPort;
-use crate::model::engine::diagnosis::{
-    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_OUTDATED_COPY,
-    KIND_PORT, KIND_STALLED, Warning,
-};
-use crate::model::engine::usage::Usage;
-use crate::model::protocol::control::DataplaneStats;
-use crate::model::protocol::route::ListenKey;
+use crate::error::RequestError;
+use crate::event_log::EventLog;
+use crate::handle::Handle;
+use crate::node_info::HostInfo;
+use crate::requests::Request;
+use crate::status::NodeStatus;
 
 /// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
 const METRICS_TIMEOUT_SECS: u64 = 2;

@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use skep_base::error_chain;
+use skep_logic::manager::io::{Command, CommandError, Reply, View};
+use skep_logic::store::Store;
+
 use super::cluster::Cluster;
-use crate::base::error_chain;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::Handle;
-use crate::daemon::requests::Request;
-use crate::logic::manager::io::{Command, CommandError, Reply, View};
-use crate::logic::store::Store;
+use crate::error::RequestError;
+use crate::handle::Handle;
+use crate::requests::Request;
 
 /// How often the leader is asked. Each attempt first waits for a leader, which may be a new one.
 const ATTEMPTS_MAX: u32 = 3;

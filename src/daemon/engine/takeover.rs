@@ -3,26 +3,27 @@
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{Clocks, DialError, Endpoint, ExpectedPeer, resolve, with_timeout};
+use skep_host::pki::Trust;
+use skep_logic::restore::takeover::{self, Presence};
+use skep_logic::restore::{LocalState, ReturningNode};
+use skep_logic::store::Store;
+use skep_model::address::stored_address;
+use skep_model::engine::restore::TakeoverPlan;
+use skep_model::node::{Node, NodeState};
+use skep_model::protocol::peer::Call;
+use skep_os::{clock, entropy};
+
 use super::backup::{Backups, decode};
 use super::membership::Membership;
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::daemon::node_info;
-use crate::daemon::requests::Request;
-use crate::daemon::security::certificates;
-use crate::host::os::{clock, entropy};
-use crate::host::peers::{Clocks, DialError, Endpoint, ExpectedPeer, resolve, with_timeout};
-use crate::host::pki::Trust;
-use crate::logic::restore::takeover::{self, Presence};
-use crate::logic::restore::{LocalState, ReturningNode};
-use crate::logic::store::Store;
-use crate::model::address::stored_address;
-use crate::model::engine::restore::TakeoverPlan;
-use crate::model::node::{Node, NodeState};
-use crate::model::protocol::peer::Call;
+use crate::error::RequestError;
+use crate::handle::SwarmState;
+use crate::node_info;
+use crate::requests::Request;
+use crate::security::certificates;
 
 /// How long each node has to respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Backups<'_> {
     /// What a takeover would do. `snapshot` is a backup, or empty.
-    pub(crate) fn plan_takeover(self, snapshot: &[u8]) -> Result<TakeoverPlan, RequestError> {
+    pub fn plan_takeover(self, snapshot: &[u8]) -> Result<TakeoverPlan, RequestError> {
         let backup = (!snapshot.is_empty()).then(|| decode(snapshot)).transpose()?;
         backup.iter().try_for_each(|it| self.check_cluster(it))?;
         let (local, mut plan) = match (self.0.swarm(), backup) {

@@ -3,26 +3,27 @@
 use std::io::Read;
 use std::path::Path;
 
+use skep_base::error_chain;
+use skep_host::install::installed::{self, InstalledError, RunningDaemon};
+pub use skep_host::install::staging::ReleaseFile;
+use skep_host::install::staging::{self, Staging};
+use skep_model::engine::upgrade::NodeUpgrade;
+use skep_model::image::digest::Digest;
+
 use super::cluster::Cluster;
 use super::containers::LocalContainers;
 use super::membership::Membership;
 use super::node::LocalNode;
-use crate::base::error_chain;
-use crate::daemon::config::{Config, daemon_flags};
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::{Handle, SwarmState};
-use crate::host::install::installed::{self, InstalledError, RunningDaemon};
-pub(crate) use crate::host::install::staging::ReleaseFile;
-use crate::host::install::staging::{self, Staging};
-use crate::model::engine::upgrade::NodeUpgrade;
-use crate::model::image::digest::Digest;
+use crate::config::{Config, daemon_flags};
+use crate::error::RequestError;
+use crate::handle::{Handle, SwarmState};
 
 /// Upgrades this node for the API.
 #[derive(Clone, Copy, Debug)]
 pub struct Upgrader<'a>(pub(crate) &'a Handle);
 
 impl<'a> Upgrader<'a> {
-    pub(crate) fn status(self) -> Result<NodeUpgrade, RequestError> {
+    pub fn status(self) -> Result<NodeUpgrade, RequestError> {
         let has_session = self.0.status().is_ok_and(|status| status.has_session);
         let is_connected =
             has_session && (!self.is_manager() || matches!(self.0.view_if_quorum(), Ok(Some(_))));
@@ -49,16 +50,12 @@ impl<'a> Upgrader<'a> {
         })
     }
 
-    pub(crate) fn stage(
-        self,
-        file: ReleaseFile<'_>,
-        body: &mut dyn Read,
-    ) -> Result<(), RequestError> {
+    pub fn stage(self, file: ReleaseFile<'_>, body: &mut dyn Read) -> Result<(), RequestError> {
         self.check_allowed()?;
         self.staging().stage(file, body).map_err(RequestError::Host)
     }
 
-    pub(crate) fn start(self, binary: Digest) -> Result<(), RequestError> {
+    pub fn start(self, binary: Digest) -> Result<(), RequestError> {
         self.check_allowed()?;
         let key = if self.is_manager() { self.0.unlock_key()? } else { None };
         log::info!("a manager is upgrading this node to the binary {binary}");
@@ -66,11 +63,11 @@ impl<'a> Upgrader<'a> {
         self.staging().start(binary, &key).map_err(RequestError::Host)
     }
 
-    pub(crate) fn discard(self) -> Result<(), RequestError> {
+    pub fn discard(self) -> Result<(), RequestError> {
         self.staging().discard().map_err(RequestError::Host)
     }
 
-    pub(crate) fn is_manager(self) -> bool {
+    pub fn is_manager(self) -> bool {
         matches!(self.0.swarm(), SwarmState::Active { manager: true, .. })
     }
 

@@ -1,32 +1,33 @@
 //! Lists, creates, removes, exports and imports this node's volumes.
 
-use crate::base::collections::BTreeSet;
-use crate::host::runtime::volume::snapshot::Snapshot;
-use crate::logic::node::COMMAND_TIMEOUT_SECS;
-use crate::model::restore_point::Point;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::mpsc::sync_channel;
 
+use skep_archive::{ArchiveError, Backup};
+use skep_base::collections::BTreeSet;
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_host::runtime::Runtime;
+use skep_host::runtime::pause::Pause;
+pub use skep_host::runtime::volume::archive::ImportMode;
+use skep_host::runtime::volume::archive::{ImportError, VolumeContent};
+use skep_host::runtime::volume::snapshot::Snapshot;
+use skep_logic::node::COMMAND_TIMEOUT_SECS;
+use skep_model::engine::Labels;
+use skep_model::engine::standby::DetachedCopy;
+use skep_model::engine::volume::{DataStatus, Fingerprint};
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::local_volume::{Volume, VolumeUsage};
+use skep_model::restore_point::Point;
+use skep_model::standby::NodeAction;
+
 use super::membership::Membership;
-use crate::archive::{ArchiveError, Backup};
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::{Handle, SwarmState, wait_for_reply};
-use crate::daemon::moves;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::pause::Pause;
-pub(crate) use crate::host::runtime::volume::archive::ImportMode;
-use crate::host::runtime::volume::archive::{ImportError, VolumeContent};
-use crate::model::engine::Labels;
-use crate::model::engine::standby::DetachedCopy;
-use crate::model::engine::volume::{DataStatus, Fingerprint};
-use crate::model::host_error::{ErrorKind, HostError};
-use crate::model::local_volume::{Volume, VolumeUsage};
-use crate::model::standby::NodeAction;
+use crate::error::RequestError;
+use crate::handle::{Handle, SwarmState, wait_for_reply};
+use crate::moves;
 
 /// This node's volumes.
 pub trait Volumes {
@@ -127,7 +128,7 @@ pub struct VolumeData<'a>(&'a Runtime);
 
 impl<'a> VolumeData<'a> {
     /// Describes a volume, or a bind source if `name` is an absolute path.
-    pub(crate) fn status(
+    pub fn status(
         self,
         name: &str,
         measure: bool,
@@ -137,27 +138,27 @@ impl<'a> VolumeData<'a> {
         Ok(DataStatus { detached, ..self.0.data_status(name, measure, with_version)? })
     }
 
-    pub(crate) fn detached_copies(self) -> Vec<DetachedCopy> {
+    pub fn detached_copies(self) -> Vec<DetachedCopy> {
         self.0.volumes().detached_copies()
     }
 
-    pub(crate) fn change_detached(self, name: &str, action: NodeAction) -> Result<(), HostError> {
+    pub fn change_detached(self, name: &str, action: NodeAction) -> Result<(), HostError> {
         self.0.change_detached(name, action).map_err(|error| conflict(error.to_string()))
     }
 
-    pub(crate) fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
+    pub fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
         Ok(self.0.volume_usage()?)
     }
 
-    pub(crate) fn remove_staging_copy(self, name: &str) -> Result<(), HostError> {
+    pub fn remove_staging_copy(self, name: &str) -> Result<(), HostError> {
         Ok(self.0.volumes().remove_staging_copy(name)?)
     }
 
-    pub(crate) fn restore_points(self, name: &str) -> Vec<Point> {
+    pub fn restore_points(self, name: &str) -> Vec<Point> {
         self.0.volumes().restore_points(name)
     }
 
-    pub(crate) fn restore_into(
+    pub fn restore_into(
         self,
         name: &str,
         point: u64,
@@ -171,7 +172,7 @@ impl<'a> VolumeData<'a> {
     }
 
     /// Returns whether the import created the volume, or why the archive cannot be extracted.
-    pub(crate) fn import(
+    pub fn import(
         self,
         name: &str,
         archive: &mut dyn Read,
@@ -182,7 +183,7 @@ impl<'a> VolumeData<'a> {
 
     /// Merges an archive into a configuration bind. Returns the path of the files that it has set
     /// aside, or why the archive cannot be extracted.
-    pub(crate) fn merge(
+    pub fn merge(
         self,
         name: &str,
         archive: &mut dyn Read,
@@ -191,35 +192,31 @@ impl<'a> VolumeData<'a> {
         split_import_error(self.0.merge_bind(name, archive, baseline))
     }
 
-    pub(crate) fn set_baseline(self, name: &str, baseline: Fingerprint) -> Result<(), HostError> {
+    pub fn set_baseline(self, name: &str, baseline: Fingerprint) -> Result<(), HostError> {
         Ok(self.0.volumes().set_baseline(name, Some(baseline))?)
     }
 
     /// Opens volumes for an export, and estimates the size of each archive.
-    pub(crate) fn open(self, names: &[String]) -> Result<(Vec<u64>, Export<'static>), HostError> {
+    pub fn open(self, names: &[String]) -> Result<(Vec<u64>, Export<'static>), HostError> {
         let open = |name: &String| Ok((name.clone(), self.0.volumes().open_content(name)?));
         let contents = names.iter().map(open).collect::<Result<Vec<_>, HostError>>()?;
         let sizes = contents.iter().map(|it| Backup::estimate(&it.1.path, &[])).collect();
         Ok((sizes, Export { contents, pause: None, snapshot: None }))
     }
 
-    pub(crate) fn has_writers(self, name: &str) -> Result<bool, HostError> {
+    pub fn has_writers(self, name: &str) -> Result<bool, HostError> {
         Ok(!self.0.running_writers(&[name.to_owned()])?.is_empty())
     }
 
     /// Lets `export` read a temporary copy of these volumes.
-    pub(crate) fn take_snapshot(
-        self,
-        names: &[String],
-        export: &mut Export<'a>,
-    ) -> Result<(), String> {
+    pub fn take_snapshot(self, names: &[String], export: &mut Export<'a>) -> Result<(), String> {
         let snapshot = self.0.snapshot(names).map_err(|error| error.to_string())?;
         export.snapshot = Some((names.to_vec(), snapshot));
         Ok(())
     }
 
     /// Pauses the writers of these volumes until `export` is dropped, and returns their tasks.
-    pub(crate) fn pause_writers(
+    pub fn pause_writers(
         self,
         names: &[String],
         export: &mut Export<'a>,
@@ -229,23 +226,25 @@ impl<'a> VolumeData<'a> {
 }
 
 /// The volumes that are being exported.
-pub(crate) struct Export<'a> {
+pub struct Export<'a> {
     contents: Vec<(String, VolumeContent)>,
     pause: Option<Pause<'a>>,
     /// With the names that it has.
     snapshot: Option<(Vec<String>, Snapshot)>,
 }
 
+impl_debug!(Export<'_> { .. });
+
 impl Export<'_> {
     /// The directory or file of the volume at this position.
-    pub(crate) fn root(&self, at: usize) -> io::Result<File> {
+    pub fn root(&self, at: usize) -> io::Result<File> {
         let (name, content) = &self.contents[at];
         let snapshot = self.snapshot.as_ref().filter(|it| it.0.contains(name));
         snapshot.map_or_else(|| content.directory.try_clone(), |it| it.1.open(name))
     }
 
     /// Renews the pause. Fails if the archive would be inconsistent.
-    pub(crate) fn check_unchanged(&self) -> Result<(), HostError> {
+    pub fn check_unchanged(&self) -> Result<(), HostError> {
         if !self.contents.iter().all(|it| it.1.is_current()) {
             return Err(conflict(
                 "the volume was removed or replaced during the export".to_owned(),

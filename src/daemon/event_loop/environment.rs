@@ -1,21 +1,22 @@
 //! What the node reads from this host.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::daemon::discovery::Discovery;
-use crate::daemon::host::Host;
-use crate::daemon::node_info;
-use crate::daemon::rpc::Rpc;
-use crate::daemon::security::authority::ClusterCa;
-use crate::daemon::security::certificates;
-use crate::host::os::entropy;
-use crate::host::pki::Root;
-use crate::logic::node::io::Environment;
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::model::node::NodeDescription;
-use crate::model::protocol::peer::CertificateId;
-use crate::model::security::cluster_trust::ClusterTrust;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+use skep_host::pki::Root;
+use skep_logic::node::io::Environment;
+use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_model::node::NodeDescription;
+use skep_model::protocol::peer::CertificateId;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_os::entropy;
+
+use crate::discovery::Discovery;
+use crate::host::Host;
+use crate::node_info;
+use crate::rpc::Rpc;
+use crate::security::authority::ClusterCa;
+use crate::security::certificates;
 
 pub(super) struct HostEnvironment<'a> {
     pub(super) host: &'a Host,

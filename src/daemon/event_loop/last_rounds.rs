@@ -7,15 +7,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_base::id::NodeId;
+use skep_logic::node::io::Input;
+use skep_logic::standby;
+use skep_logic::worker_session::ShutdownReason;
+use skep_model::protocol::peer::Refusal;
+
 use super::{EventLoop, Exit};
-use crate::base::id::NodeId;
-use crate::daemon::error::Responder;
-use crate::daemon::event::Event;
-use crate::daemon::executor::shutdown::STOP_TIMEOUT;
-use crate::logic::node::io::Input;
-use crate::logic::standby;
-use crate::logic::worker_session::ShutdownReason;
-use crate::model::protocol::peer::Refusal;
+use crate::error::Responder;
+use crate::event::Event;
+use crate::executor::shutdown::STOP_TIMEOUT;
 
 /// The time for the rounds, besides what the writers leave of [`STOP_TIMEOUT`].
 const ROUNDS_TIMEOUT: Duration = Duration::from_secs(15);

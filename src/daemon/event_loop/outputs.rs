@@ -1,15 +1,16 @@
 //! Passes each output of the node to the component that performs it.
 
+use skep_logic::manager;
+use skep_logic::node::io::{Input, Output, SecurityOutput};
+use skep_logic::node::quorum;
+use skep_logic::worker::{self, queue};
+use skep_model::protocol::peer::Refusal;
+
 use super::{EventLoop, Exit, known_nodes};
-use crate::daemon::manager::callers;
-use crate::daemon::sessions::leader::LeaderSessions;
-use crate::daemon::storage::log_thread::Persist;
-use crate::daemon::storage::node_files;
-use crate::logic::manager;
-use crate::logic::node::io::{Input, Output, SecurityOutput};
-use crate::logic::node::quorum;
-use crate::logic::worker::{self, queue};
-use crate::model::protocol::peer::Refusal;
+use crate::manager::callers;
+use crate::sessions::leader::LeaderSessions;
+use crate::storage::log_thread::Persist;
+use crate::storage::node_files;
 
 impl EventLoop {
     pub(super) fn perform_all(&mut self, outputs: Vec<Output>) {

@@ -3,30 +3,31 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_host::net::address;
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::mesh::{MeshRecord, NodeAccess};
+use skep_logic::node::Node;
+use skep_logic::node::io::Input;
+use skep_logic::node::quorum::LeaveRefusal;
+use skep_logic::restore::{LocalState, ReturningNode};
+use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::store::Store;
+use skep_logic::worker::{self, queue};
+use skep_logic::worker_session::ShutdownReason;
+use skep_model::address::{RPC_PORT, port_of};
+
 use super::{EventLoop, Exit};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::manager::init::PendingInit;
-use crate::daemon::node_info;
-use crate::daemon::requests::{InitRequest, Request, RestoreRequest};
-use crate::daemon::security::certificates::parse_trust;
-use crate::daemon::security::{authority, autolock};
-use crate::daemon::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
-use crate::daemon::storage::identity;
-use crate::host::net::address;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, Reply, View};
-use crate::logic::mesh::{MeshRecord, NodeAccess};
-use crate::logic::node::Node;
-use crate::logic::node::io::Input;
-use crate::logic::node::quorum::LeaveRefusal;
-use crate::logic::restore::{LocalState, ReturningNode};
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::logic::store::Store;
-use crate::logic::worker::{self, queue};
-use crate::logic::worker_session::ShutdownReason;
-use crate::model::address::{RPC_PORT, port_of};
+use crate::error::{RequestError, Responder, reply};
+use crate::manager::init::PendingInit;
+use crate::node_info;
+use crate::requests::{InitRequest, Request, RestoreRequest};
+use crate::security::certificates::parse_trust;
+use crate::security::{authority, autolock};
+use crate::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
+use crate::storage::identity;
 
 /// What a manager with a full disk last read from the leader. Until its own store has caught up,
 /// that store's join tokens and unlock key may be outdated.

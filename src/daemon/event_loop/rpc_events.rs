@@ -1,16 +1,17 @@
 //! Decodes the events of the RPC thread into the node's inputs, and answers its queries.
 
+use skep_base::id::NodeId;
+use skep_logic::node::Node;
+use skep_logic::node::io::Input;
+use skep_logic::{dispatcher, manager, mesh};
+use skep_model::address::stored_address;
+use skep_model::protocol::peer::Refusal;
+use skep_raft::codec;
+
 use super::{EventLoop, known_nodes};
-use crate::base::id::NodeId;
-use crate::daemon::manager::callers;
-use crate::daemon::rpc::{Rpc, RpcEvent, respond};
-use crate::daemon::security::authority;
-use crate::logic::node::Node;
-use crate::logic::node::io::Input;
-use crate::logic::raft::codec;
-use crate::logic::{dispatcher, manager, mesh};
-use crate::model::address::stored_address;
-use crate::model::protocol::peer::Refusal;
+use crate::manager::callers;
+use crate::rpc::{Rpc, RpcEvent, respond};
+use crate::security::authority;
 
 impl EventLoop {
     pub(super) fn handle_rpc(&mut self, event: RpcEvent) {

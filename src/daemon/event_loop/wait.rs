@@ -4,17 +4,17 @@
 use std::future::pending;
 
 use async_channel::Receiver;
+use skep_base::time::Time;
+use skep_host::runtime::ExitEvent;
+use skep_os::clock::Clock;
+use skep_os::clock_steps::ClockSteps;
+use skep_os::reactor;
 use smol::future::FutureExt;
 
-use crate::base::time::Time;
-use crate::daemon::event::Event;
-use crate::daemon::executor::ExecutorEvent;
-use crate::daemon::executor::actions::to_exit;
-use crate::daemon::host::Host;
-use crate::host::os::clock::Clock;
-use crate::host::os::clock_steps::ClockSteps;
-use crate::host::os::reactor;
-use crate::host::runtime::ExitEvent;
+use crate::event::Event;
+use crate::executor::ExecutorEvent;
+use crate::executor::actions::to_exit;
+use crate::host::Host;
 
 /// The sources of events. Their senders live as long as the daemon.
 #[derive(Debug)]

@@ -5,13 +5,15 @@
 
 use std::sync::Arc;
 
+use skep_archive::mounts::Mounted;
+use skep_base::id::TaskId;
+use skep_host::install::systemd;
+use skep_host::runtime::Runtime;
+use skep_logic::worker::io::Input;
+use skep_os::mount_table;
+
 use super::ExecutorEvent;
-use crate::base::id::TaskId;
-use crate::daemon::sink::Sink;
-use crate::host::install::systemd;
-use crate::host::os::mount_table::{self, Mounted};
-use crate::host::runtime::Runtime;
-use crate::logic::worker::io::Input;
+use crate::sink::Sink;
 
 /// Each task with each of its disks. A thread exits when no task holds its disk.
 #[derive(Debug, Default)]

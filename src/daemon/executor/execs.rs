@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_channel::{Receiver, Sender};
-use smol::future::or;
-
-use crate::base::error_chain;
-use crate::host::peers::with_timeout;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::exec::{
+use skep_base::error_chain;
+use skep_host::peers::with_timeout;
+use skep_host::runtime::Runtime;
+use skep_host::runtime::exec::{
     ExecError, ExitHandle, Input, Output, OutputChunk, Process, Terminal,
 };
-use crate::model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest};
+use skep_model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest};
+use smol::future::or;
 
 /// Channel capacity in each direction.
 const MESSAGES_MAX: usize = 2;

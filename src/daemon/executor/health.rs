@@ -1,14 +1,16 @@
 //! Resolves a task's health check and runs its probes.
 
-use crate::base::id::TaskId;
-use crate::base::time::Span;
-use crate::daemon::executor::actions::ActionRunner;
-use crate::host::images::{Healthcheck, ImageRecord};
-use crate::host::runtime;
-use crate::logic::worker::HealthCheck;
-use crate::logic::worker::io::{Probe, ProbeResult};
-use crate::model::service::Health;
-use crate::model::task::Task;
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_host::runtime;
+use skep_logic::worker::HealthCheck;
+use skep_logic::worker::io::{Probe, ProbeResult};
+use skep_model::image::record::Healthcheck;
+use skep_model::image::record::ImageRecord;
+use skep_model::service::Health;
+use skep_model::task::Task;
+
+use crate::executor::actions::ActionRunner;
 
 /// Merges the service's health check with that of `image`, if there is one.
 pub(crate) fn resolve_check(task: &Task, image: Option<&ImageRecord>) -> Option<HealthCheck> {

@@ -12,21 +12,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_base::sync::Mutex;
+use skep_host::net::files::RESOLVED_FILE;
+use skep_host::net::{Net, reload_name_servers};
+use skep_host::netlink::AddressEvents;
+use skep_host::runtime::Runtime;
+use skep_model::network::Network;
+use skep_model::task::Task;
+use skep_os::disk::layout::DataRoot;
+use skep_os::file_events::FileEvents;
 use smol::channel::{Receiver, Sender, bounded};
 use smol::future::{block_on, or};
 
 use super::task_net::{HOSTS_FILE, RESOLV_CONF_FILE, host_network_hosts, resolv_conf};
-use crate::base::sync::Mutex;
-use crate::daemon::host::Host;
-use crate::daemon::storage::records::{self, TaskRecord};
-use crate::host::disk::layout::DataRoot;
-use crate::host::net::files::RESOLVED_FILE;
-use crate::host::net::{Net, reload_name_servers};
-use crate::host::netlink::AddressEvents;
-use crate::host::os::file_events::FileEvents;
-use crate::host::runtime::Runtime;
-use crate::model::network::Network;
-use crate::model::task::Task;
+use crate::host::Host;
+use crate::storage::records::{self, TaskRecord};
 
 /// Delay between a change and its pass, so that a program can finish rewriting a file.
 const DEBOUNCE: Duration = Duration::from_millis(200);

@@ -2,19 +2,20 @@
 
 use std::path::PathBuf;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Wall;
+use skep_host::runtime::volume::Volumes;
+use skep_host::runtime::{ContainerInputs, ImageView};
+use skep_logic::template;
+use skep_model::image::digest::Digest;
+use skep_model::image::record::ImageConfig;
+use skep_model::service::{ContainerSpec, Labels, Mount, MountKind};
+use skep_model::task::Task;
+
 use super::health::from_image_healthcheck;
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::Wall;
-use crate::daemon::host::Host;
-use crate::daemon::storage::records::TaskRecord;
-use crate::host::images::ImageConfig;
-use crate::host::runtime::volume::Volumes;
-use crate::host::runtime::{ContainerInputs, ImageView};
-use crate::logic::template;
-use crate::model::image::digest::Digest;
-use crate::model::service::{ContainerSpec, Labels, Mount, MountKind};
-use crate::model::task::Task;
+use crate::host::Host;
+use crate::storage::records::TaskRecord;
 
 /// The details of a container that only its node knows. A value that cannot be read is left out.
 #[derive(Clone, Debug, Default)]

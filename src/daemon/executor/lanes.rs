@@ -12,8 +12,8 @@
 
 use std::collections::VecDeque;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
 
 /// Maximum concurrent container creations. Unpacking an image saturates a small core.
 const CREATES_MAX: usize = 6;
@@ -40,7 +40,7 @@ pub(crate) enum LaneKind {
 
 /// An image that must be pulled.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct MissingImage {
+pub struct MissingImage {
     /// Host and port of its registry.
     pub(crate) registry: String,
     /// The image reference from the task's spec.

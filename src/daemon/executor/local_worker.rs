@@ -4,27 +4,28 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_host::net::address;
+use skep_logic::worker::Worker;
+use skep_logic::worker::io::{Config, Input, Output, RecoveredContainer};
+use skep_logic::worker::queue::{self, WorkerQueue};
+use skep_model::protocol::control::Identity;
+use skep_model::task::Task;
+use skep_os::clock::{self, Clock};
+
 use super::ExecutorEvent;
 use super::actions::{ActionRunner, RecoveredTasks};
 use super::host_settings::WatchGuard;
 use super::pool::ActionPool;
 use super::proxy_client::ProxyClient;
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Span, Time};
-use crate::daemon::error::{Fatal, OrFatal};
-use crate::daemon::event_log::EventLog;
-use crate::daemon::host::{Host, random_seed};
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::mesh_cache::{MeshCache, VirtualIps};
-use crate::daemon::storage::records;
-use crate::host::net::address;
-use crate::host::os::clock::{self, Clock};
-use crate::logic::worker::Worker;
-use crate::logic::worker::io::{Config, Input, Output, RecoveredContainer};
-use crate::logic::worker::queue::{self, WorkerQueue};
-use crate::model::protocol::control::Identity;
-use crate::model::task::Task;
+use crate::error::{Fatal, OrFatal};
+use crate::event_log::EventLog;
+use crate::host::{Host, random_seed};
+use crate::sink::Sink;
+use crate::storage::mesh_cache::{MeshCache, VirtualIps};
+use crate::storage::records;
 
 /// Delay before the mesh cache is written, which batches route changes. The write cannot wait for
 /// shutdown, because the daemon may be killed.

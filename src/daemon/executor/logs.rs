@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, TryRecvError};
 use async_io::Timer;
-
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
-use crate::host::runtime::{Runtime, RuntimeError};
-use crate::model::protocol::peer::{LogsRequest, TaskLine};
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_host::runtime::logs::{LogLine, LogNext, LogQuery, LogReader};
+use skep_host::runtime::{Runtime, RuntimeError};
+use skep_model::protocol::peer::{LogsRequest, TaskLine};
 
 /// Number of remote batches buffered for the client.
 pub(crate) const BATCHES_MAX: usize = 4;

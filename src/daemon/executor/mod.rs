@@ -18,16 +18,17 @@ mod task_net;
 
 use std::sync::Arc;
 
+use skep_archive::mounts::Mounted;
+use skep_base::id::TaskId;
+use skep_host::images::Lease;
+use skep_logic::worker::io::{Exit, Outcome, ProbeResult, RecoveredTask, RefusedPort};
+
 use self::actions::Work;
 use self::lanes::MissingImage;
-use crate::base::id::TaskId;
-use crate::host::images::Lease;
-use crate::host::os::mount_table::Mounted;
-use crate::logic::worker::io::{Exit, Outcome, ProbeResult, RecoveredTask, RefusedPort};
 
 /// A result from one of the executor's threads.
 #[derive(Debug)]
-pub(crate) enum ExecutorEvent {
+pub enum ExecutorEvent {
     ActionFinished {
         task: TaskId,
         outcome: Outcome,

@@ -9,12 +9,13 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_logic::worker::io::{Input, Outcome};
+use skep_os::mount_table;
+
 use super::ExecutorEvent;
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::daemon::sink::Sink;
-use crate::host::os::mount_table;
-use crate::logic::worker::io::{Input, Outcome};
+use crate::sink::Sink;
 
 /// The mount point of each waiting task. A thread exits when no task holds its mount point.
 #[derive(Debug, Default)]

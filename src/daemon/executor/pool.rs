@@ -8,20 +8,22 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use skep_archive::mounts::Mounted;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::time::Time;
+use skep_host::images::Lease;
+use skep_logic::manager::io::Assignments;
+use skep_logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
+use skep_model::cluster::Fence;
+use skep_model::protocol::delivery::Contents;
+
 use super::ExecutorEvent;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::base::time::Time;
-use crate::daemon::executor::actions::{ActionResult, ActionRunner, Work};
-use crate::daemon::executor::disk_watches::{self, DiskWatches};
-use crate::daemon::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
-use crate::daemon::executor::mount_waits::MountWaits;
-use crate::daemon::sink::Sink;
-use crate::host::images::Lease;
-use crate::host::os::mount_table::Mounted;
-use crate::logic::manager::io::{Assignments, Fence};
-use crate::logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
-use crate::model::protocol::delivery::Contents;
+use crate::executor::actions::{ActionResult, ActionRunner, Work};
+use crate::executor::disk_watches::{self, DiskWatches};
+use crate::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
+use crate::executor::mount_waits::MountWaits;
+use crate::sink::Sink;
 
 /// Maximum concurrent health check probes; further ones are queued. Each costs a thread and a 2 MiB
 /// runc process, possibly for its whole timeout. `host::runtime` limits how many start at once.
@@ -171,7 +173,7 @@ impl ActionPool {
     }
 
     /// Applies the claims to every later action, and persists them in the background.
-    pub(crate) fn set_claims(&self, claims: crate::model::volume_copy::Claims) {
+    pub(crate) fn set_claims(&self, claims: skep_model::volume_copy::Claims) {
         let runtime = Arc::clone(&self.steps.runtime);
         if runtime.volumes().set_claims(claims) {
             smol::unblock(move || {

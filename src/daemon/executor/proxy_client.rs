@@ -14,20 +14,20 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use skep_base::collections::BTreeSet;
+use skep_base::error_chain;
+use skep_host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
+use skep_host::net::Net;
+use skep_host::net::address::all_addresses;
+use skep_host::net::listeners::listening_sockets;
+use skep_logic::worker::io::RefusedPort;
+use skep_model::protocol::control::Identity;
+use skep_model::protocol::route::{ListenKey, RouteError, RouteTable};
 
 use super::ExecutorEvent;
 use super::shared_ports::SharedPorts;
-use crate::base::collections::BTreeSet;
-use crate::base::error_chain;
-use crate::daemon::host::Rebind;
-use crate::daemon::sink::Sink;
-use crate::host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
-use crate::host::net::Net;
-use crate::host::net::address::all_addresses;
-use crate::host::net::listeners::listening_sockets;
-use crate::logic::worker::io::RefusedPort;
-use crate::model::protocol::control::Identity;
-use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
+use crate::host::Rebind;
+use crate::sink::Sink;
 
 /// Initial delay of the exponential backoff.
 const RETRY_MIN: Duration = Duration::from_millis(200);
@@ -311,7 +311,7 @@ impl ProxyClientThread {
             return;
         }
         let requests = self.requests.clone();
-        let spawned = crate::host::os::process::pidfd(pid).and_then(|fd| {
+        let spawned = skep_os::process::pidfd(pid).and_then(|fd| {
             Builder::new().name("plane-watch".to_owned()).stack_size(64 << 10).spawn(move || {
                 let mut fds = [PollFd::new(fd.as_fd(), PollFlags::POLLIN)];
                 while let Err(nix::errno::Errno::EINTR) = poll(&mut fds, PollTimeout::NONE) {}

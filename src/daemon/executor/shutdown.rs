@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use async_channel::Receiver;
 use async_io::Timer;
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
 use smol::future::or;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::daemon::host::Host;
-use crate::daemon::storage::records::TaskRecord;
-use crate::host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
+use crate::host::Host;
+use crate::storage::records::TaskRecord;
 
 /// How long containers may take to stop. The systemd unit's `TimeoutStopSec` covers this twice, and
 /// the last rounds in between.
@@ -61,14 +61,14 @@ impl Host {
                     if stopping.kill_at <= now && !stopping.killed {
                         stopping.killed = true;
                         log::info!("task {task} did not exit: killing it");
-                        self.signal(task, crate::host::runtime::Runtime::kill);
+                        self.signal(task, skep_host::runtime::Runtime::kill);
                     }
                     continue;
                 }
                 // Kill early enough for the container to be gone before `deadline`.
                 let kill_at = (now + self.grace(task)).min(deadline - KILL_TIMEOUT);
                 progress.insert(task, StopProgress { kill_at, killed: false });
-                self.signal(task, crate::host::runtime::Runtime::stop_for_shutdown);
+                self.signal(task, skep_host::runtime::Runtime::stop_for_shutdown);
             }
             wait_for_exit(
                 &exits,
@@ -103,7 +103,7 @@ impl Host {
     fn signal<T>(
         &self,
         task: TaskId,
-        signal: impl FnOnce(&crate::host::runtime::Runtime, TaskId) -> Result<T, RuntimeError>
+        signal: impl FnOnce(&skep_host::runtime::Runtime, TaskId) -> Result<T, RuntimeError>
         + Send
         + 'static,
     ) {

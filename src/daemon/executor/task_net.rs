@@ -10,14 +10,14 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::host::net::{Net, TaskAddress, TaskNet, files};
-use crate::logic::mesh;
-use crate::logic::worker::io::Prepare;
-use crate::model::network::Network;
-use crate::model::node::NodeDescription;
-use crate::model::service::HOST_GATEWAY;
-use crate::model::service::sharing::Share;
-use crate::model::task::{Address, Task};
+use skep_host::net::{Net, TaskAddress, TaskNet, files};
+use skep_logic::mesh;
+use skep_logic::worker::io::Prepare;
+use skep_model::network::Network;
+use skep_model::node::NodeDescription;
+use skep_model::service::HOST_GATEWAY;
+use skep_model::service::sharing::Share;
+use skep_model::task::{Address, Task};
 
 pub(super) const HOSTS_FILE: &str = "/etc/hosts";
 pub(super) const RESOLV_CONF_FILE: &str = "/etc/resolv.conf";

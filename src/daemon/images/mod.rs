@@ -12,22 +12,22 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use async_channel::Receiver;
+use skep_base::sync::RwLock;
+use skep_host::images::{Credentials, Holding, ImageError, ImageStore, Peer, PeerCopies};
+use skep_host::peers::with_timeout;
+use skep_host::usage::node::disk_space;
+use skep_model::image::digest::Digest;
+use skep_model::image::inventory::{HeldImage, IMAGES_MAX, Inventory};
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::PullEvent;
+use skep_model::node::Platform;
+use skep_model::protocol::peer::{
+    BlobRequest, ExecMessage, ImageRequest, ImageResponse, Source, Sources,
+};
 use smol::future::block_on;
 
 use self::peer::NodePeer;
-use crate::base::sync::RwLock;
-use crate::host::images::{
-    Credentials, Holding, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, PullEvent,
-};
-use crate::host::peers::with_timeout;
-use crate::host::usage::node::disk_space;
-use crate::model::image::digest::Digest;
-use crate::model::image::inventory::{HeldImage, IMAGES_MAX, Inventory};
-use crate::model::image::reference::Reference;
-use crate::model::node::Platform;
-use crate::model::protocol::peer::{
-    BlobRequest, ExecMessage, ImageRequest, ImageResponse, Source, Sources,
-};
 
 /// How long a node waits for each response of the leader before it pulls by itself.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -136,7 +136,7 @@ impl Fetcher {
         let mut holdings = self.store.inventory();
         holdings.retain(|holding| only.is_none_or(|digest| holding.digest == digest));
         let held = |Holding { digest, id, tags, platforms, bytes, loaded, original }| {
-            let platform = |it: crate::host::images::Platform| Platform {
+            let platform = |it: skep_model::image::platform::Platform| Platform {
                 os: it.os,
                 arch: it.architecture,
                 variant: it.variant,

@@ -4,13 +4,13 @@ use std::io::{self, Cursor, Read};
 use std::time::Duration;
 
 use async_channel::Receiver;
+use skep_host::images::Peer;
+use skep_host::peers::with_timeout;
+use skep_model::image::digest::Digest;
+use skep_model::protocol::peer::{BlobRequest, ExecFailure, ExecMessage, Source};
 use smol::future::block_on;
 
 use super::Cluster;
-use crate::host::images::Peer;
-use crate::host::peers::with_timeout;
-use crate::model::image::digest::Digest;
-use crate::model::protocol::peer::{BlobRequest, ExecFailure, ExecMessage, Source};
 
 /// How long a connected node may send no data. A lost connection is noticed sooner.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);

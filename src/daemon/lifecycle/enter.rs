@@ -3,24 +3,24 @@
 use std::sync::Arc;
 
 use async_channel::Receiver;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_host::secrets::vault::{Vault, VaultError, VaultStatus};
+use skep_logic::allocator::subnets;
+use skep_model::cluster::BootstrapOptions;
+use skep_model::network::Subnet;
+use skep_model::node::Role;
+use skep_model::security::unlock_key::UnlockKey;
 use smol::future::or;
 
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::event::Event;
-use crate::daemon::host::Host;
-use crate::daemon::node_info;
-use crate::daemon::requests::{InitRequest, Request};
-use crate::daemon::security::autolock::new_key;
-use crate::daemon::storage::identity::Identity;
-use crate::host::secrets::vault::{Vault, VaultError, VaultStatus};
-use crate::logic::allocator::subnets;
-use crate::model::cluster::BootstrapOptions;
-use crate::model::network::Subnet;
-use crate::model::node::Role;
-use crate::model::security::unlock_key::UnlockKey;
+use crate::error::{RequestError, Responder, reply};
+use crate::event::Event;
+use crate::host::Host;
+use crate::node_info;
+use crate::requests::{InitRequest, Request};
+use crate::security::autolock::new_key;
+use crate::storage::identity::Identity;
 
 /// A version lower than any in the store.
 pub(super) const INITIAL_VERSION: u64 = 1;

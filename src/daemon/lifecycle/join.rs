@@ -7,24 +7,24 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::error_chain;
+use skep_host::net::address;
+use skep_host::peers::{self, DialError, JoinCredentials, PORT, resolve};
+use skep_host::pki::{Credentials, NodeKey};
+use skep_logic::manager::wire;
+use skep_model::node::Role;
+use skep_model::protocol::peer::Refusal;
+use skep_model::security::join_token::JoinToken;
+use skep_os::clock;
 
 use super::join_checks::{check_addresses, withdraw};
-use crate::base::error_chain;
-use crate::daemon::error::RequestError;
-use crate::daemon::host::Host;
-use crate::daemon::node_info;
-use crate::daemon::requests::JoinRequest;
-use crate::daemon::storage::identity::{self, Identity};
-use crate::daemon::storage::node_files::{self, StoredGossip};
-use crate::host::net::address;
-use crate::host::os::clock;
-use crate::host::peers::{self, DialError, JoinCredentials, PORT, resolve};
-use crate::host::pki::{Credentials, NodeKey};
-use crate::logic::manager::wire;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::node::Role;
-use crate::model::protocol::peer::Refusal;
-use crate::model::security::join_token::JoinToken;
+use crate::error::RequestError;
+use crate::host::Host;
+use crate::node_info;
+use crate::requests::JoinRequest;
+use crate::storage::identity::{self, Identity};
+use crate::storage::node_files::{self, StoredGossip};
 
 /// Join timeout, the same as Docker's.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -284,24 +284,22 @@ async fn join_via(
 mod tests {
     use std::net::Ipv4Addr;
 
+    use skep_base::id::{ClusterId, NodeId};
+    use skep_host::peers::{Clocks, Endpoint, Listener};
+    use skep_host::pki::{SigningRequest, Trust};
+    use skep_model::node::Availability;
+    use skep_model::protocol::peer::{Joined, Message};
+    use skep_model::security::join_token::JoinSecret;
+
     use super::*;
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::host::peers::{Clocks, Endpoint, Listener};
-    use crate::host::pki::{SigningRequest, Trust};
-    use crate::model::node::Availability;
-    use crate::model::protocol::peer::{Joined, Message};
-    use crate::model::security::join_token::JoinSecret;
 
     /// The first attempt succeeded but its response was lost, and the node was then removed.
     #[test]
     fn removed_node_rejoins_with_a_new_id() {
-        let authority =
-            crate::daemon::security::certificates::new_authority(ClusterId::new(1)).unwrap();
-        let manager_credentials = crate::daemon::security::certificates::bootstrap_credentials(
-            &authority,
-            NodeId::new(1),
-        )
-        .unwrap();
+        let authority = crate::security::certificates::new_authority(ClusterId::new(1)).unwrap();
+        let manager_credentials =
+            crate::security::certificates::bootstrap_credentials(&authority, NodeId::new(1))
+                .unwrap();
         let trust = Trust::new(manager_credentials.roots().to_vec()).unwrap();
         let endpoint = Endpoint::new(&manager_credentials, trust, Clocks::default()).unwrap();
         let listener = Listener::bind((Ipv4Addr::LOCALHOST, 0).into(), endpoint).unwrap();

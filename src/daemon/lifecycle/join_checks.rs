@@ -4,14 +4,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::base::error_chain;
-use crate::daemon::rpc::dial_back;
-use crate::host::peers::{
+use skep_base::error_chain;
+use skep_host::peers::{
     self, Clocks, Connection, DialError, Endpoint, ExpectedPeer, JoinCredentials, Listener, resolve,
 };
-use crate::host::pki::{Credentials, Trust};
-use crate::model::node::Role;
-use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use skep_host::pki::{Credentials, Trust};
+use skep_model::node::Role;
+use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+
+use crate::rpc::dial_back;
 
 /// Timeout for notifying the cluster that the node failed to start.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,15 +6,15 @@
 use std::time::Duration;
 
 use async_channel::Receiver;
+use skep_base::error_chain;
 use smol::future::or;
 
-use crate::base::error_chain;
-use crate::daemon::error::RequestError;
-use crate::daemon::event::Event;
-use crate::daemon::executor::pool::ActionPool;
-use crate::daemon::host::Host;
-use crate::daemon::requests::Request;
-use crate::daemon::storage::identity::Identity;
+use crate::error::RequestError;
+use crate::event::Event;
+use crate::executor::pool::ActionPool;
+use crate::host::Host;
+use crate::requests::Request;
+use crate::storage::identity::Identity;
 
 /// How long a leaving node waits for running actions. Shorter than the CLI's timeout.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);

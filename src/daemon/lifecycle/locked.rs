@@ -8,21 +8,21 @@
 use std::sync::Arc;
 
 use async_channel::Receiver;
+use skep_base::error_chain;
+use skep_host::secrets::vault::Locked;
+use skep_model::security::unlock_key::UnlockKey;
 
 use super::start::UnlockedState;
-use crate::base::error_chain;
-use crate::daemon::error::{RequestError, reply};
-use crate::daemon::event::Event;
-use crate::daemon::event_loop::wait::Waiter;
-use crate::daemon::event_loop::{EventLoop, Exit};
-use crate::daemon::executor::local_worker::LocalWorker;
-use crate::daemon::handle::Shared;
-use crate::daemon::host::Host;
-use crate::daemon::requests::{InitRequest, Request};
-use crate::daemon::status::NodeStatus;
-use crate::daemon::storage::identity::Identity;
-use crate::host::secrets::vault::Locked;
-use crate::model::security::unlock_key::UnlockKey;
+use crate::error::{RequestError, reply};
+use crate::event::Event;
+use crate::event_loop::wait::Waiter;
+use crate::event_loop::{EventLoop, Exit};
+use crate::executor::local_worker::LocalWorker;
+use crate::handle::Shared;
+use crate::host::Host;
+use crate::requests::{InitRequest, Request};
+use crate::status::NodeStatus;
+use crate::storage::identity::Identity;
 
 /// How the locked state ended.
 pub(super) enum Outcome {

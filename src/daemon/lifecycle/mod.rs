@@ -18,6 +18,8 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use async_channel::Receiver;
+use skep_base::error_chain;
+use skep_host::secrets::vault::{Vault, VaultStatus};
 
 use self::enter::SwarmEntry;
 use self::locked::{LockedNode, Outcome};
@@ -29,8 +31,6 @@ use super::handle::{Shared, SwarmState};
 use super::host::Host;
 use super::sink::Sink;
 use super::storage::identity::Identity;
-use crate::base::error_chain;
-use crate::host::secrets::vault::{Vault, VaultStatus};
 
 /// What every state needs.
 pub(super) struct Lifecycle<'a> {

@@ -5,21 +5,22 @@
 //! is cleared. After a crash in between, the next start removes the partial state as it does after an
 //! interrupted `leave`. A worker stays a worker, and discards the snapshot, until it has the credentials.
 
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::{Fatal, OrFatal, RequestError};
-use crate::daemon::host::Host;
-use crate::daemon::requests::{InitRequest, RestoreRequest};
-use crate::daemon::security::{autolock, certificates};
-use crate::daemon::storage::identity::{self, Identity};
-use crate::daemon::storage::{log_thread, node_files};
-use crate::host::os::clock;
-use crate::host::pki::Credentials;
-use crate::host::secrets::vault::{Vault, VaultStatus};
-use crate::logic::raft::codec;
-use crate::logic::raft::io::Members;
-use crate::logic::restore::{ReturningNode, takeover};
-use crate::logic::store::Store;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::pki::Credentials;
+use skep_host::secrets::vault::{Vault, VaultStatus};
+use skep_logic::restore::{ReturningNode, takeover};
+use skep_logic::store::Store;
+use skep_os::clock;
+use skep_raft::codec;
+use skep_raft::io::Members;
+
+use crate::error::{Fatal, OrFatal, RequestError};
+use crate::host::Host;
+use crate::requests::{InitRequest, RestoreRequest};
+use crate::security::{autolock, certificates};
+use crate::storage::identity::{self, Identity};
+use crate::storage::{log_thread, node_files};
 
 /// The term of the restored snapshot. Fences compare the epoch first, so it can start again.
 const TERM: u64 = 1;

@@ -18,12 +18,12 @@ use async_channel::Receiver;
 use async_io::Timer;
 use smol::future::or;
 
-use crate::daemon::event::Event;
-use crate::daemon::executor::ExecutorEvent;
-use crate::daemon::executor::pool::ActionPool;
-use crate::daemon::executor::proxy_client::ProxyClient;
-use crate::daemon::executor::shutdown::STOP_TIMEOUT;
-use crate::daemon::host::Host;
+use crate::event::Event;
+use crate::executor::ExecutorEvent;
+use crate::executor::pool::ActionPool;
+use crate::executor::proxy_client::ProxyClient;
+use crate::executor::shutdown::STOP_TIMEOUT;
+use crate::host::Host;
 
 /// Timeout for the proxy to release its ports.
 const LEAVE_MESH_TIMEOUT: Duration = Duration::from_secs(3);

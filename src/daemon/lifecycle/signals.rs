@@ -5,7 +5,7 @@ use std::thread::Builder;
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::daemon::event::Event;
+use crate::event::Event;
 
 fn stop_signals() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()

@@ -3,27 +3,28 @@
 
 use std::sync::Arc;
 
-use crate::base::error_chain;
-use crate::daemon::error::{Fatal, OrFatal};
-use crate::daemon::event_loop::{EventLoop, NodeConfig, Threads};
-use crate::daemon::executor::local_worker::LocalWorker;
-use crate::daemon::handle::Shared;
-use crate::daemon::host::{Host, random_seed};
-use crate::daemon::manager::ManagerStorage;
-use crate::daemon::options::PEER_SOCKET;
-use crate::daemon::rpc::{Rpc, RpcConfig};
-use crate::daemon::security::certificates;
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::damage::{ReadError as _, Remedy};
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::node_files;
-use crate::host::peers::{Clocks, Endpoint};
-use crate::host::pki::{Authority, Credentials, CredentialsError, Trust};
-use crate::host::secrets::vault::Vault;
-use crate::logic::manager::{Manager, wire};
-use crate::logic::store::Store;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::node::Role;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::error_chain;
+use skep_host::peers::{Clocks, Endpoint};
+use skep_host::pki::{Authority, Credentials, CredentialsError, Trust};
+use skep_host::secrets::vault::Vault;
+use skep_logic::manager::{Manager, wire};
+use skep_logic::store::Store;
+use skep_model::node::Role;
+
+use crate::error::{Fatal, OrFatal};
+use crate::event_loop::{EventLoop, NodeConfig, Threads};
+use crate::executor::local_worker::LocalWorker;
+use crate::handle::Shared;
+use crate::host::{Host, random_seed};
+use crate::manager::ManagerStorage;
+use crate::options::PEER_SOCKET;
+use crate::rpc::{Rpc, RpcConfig};
+use crate::security::certificates;
+use crate::sink::Sink;
+use crate::storage::damage::{ReadError as _, Remedy};
+use crate::storage::identity::Identity;
+use crate::storage::node_files;
 
 /// The state that a node can read only while it is unlocked.
 pub(super) struct UnlockedState {

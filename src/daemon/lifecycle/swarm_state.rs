@@ -2,17 +2,18 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::base::error_chain;
-use crate::base::id::{ClusterId, NodeId};
-use crate::daemon::error::{Fatal, OrFatal, RequestError};
-use crate::daemon::host::{Host, empty_dir};
-use crate::daemon::requests::{InitRequest, check_certificate_lifetime};
-use crate::daemon::storage::damage::Remedy;
-use crate::daemon::storage::identity::{self, Identity};
-use crate::daemon::storage::{node_files, records};
-use crate::host::dataplane::Dataplane;
-use crate::host::os::entropy;
-use crate::host::pki::Credentials;
+use skep_base::error_chain;
+use skep_base::id::{ClusterId, NodeId};
+use skep_host::dataplane::Dataplane;
+use skep_host::pki::Credentials;
+use skep_os::entropy;
+
+use crate::error::{Fatal, OrFatal, RequestError};
+use crate::host::{Host, empty_dir};
+use crate::requests::{InitRequest, check_certificate_lifetime};
+use crate::storage::damage::Remedy;
+use crate::storage::identity::{self, Identity};
+use crate::storage::{node_files, records};
 
 impl Host {
     /// Removes the kernel network state of a daemon that is not in a swarm.
@@ -135,7 +136,7 @@ impl Host {
         records::remove_fence(&self.data).or_fatal("cannot remove the fence")?;
         node_files::remove(&self.data).or_fatal("cannot remove the certificate")?;
         // Removed last, because without it the node is not in a swarm.
-        crate::host::disk::state_file::remove(&Identity::path(self.data.path()))
+        skep_os::disk::state_file::remove(&Identity::path(self.data.path()))
             .or_fatal("cannot remove the identity")
     }
 }

@@ -1,21 +1,21 @@
 //! The users and managers that wait for the results of commands, and the encoding of forwarded ones.
 
 use async_channel::Sender;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::WireError;
+use skep_base::error_chain;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::rng::Rng;
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::{Command, CommandError, Reply};
+use skep_logic::manager::wire::{self, CommandResponse, ForwardedCommand};
+use skep_logic::node::Node;
+use skep_logic::node::io::{CommandResult, Input};
 
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::rng::Rng;
-use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::rpc::{Rpc, respond};
-use crate::logic::codec::CodecError;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, CommandError, Reply};
-use crate::logic::manager::wire::{self, CommandResponse, ForwardedCommand};
-use crate::logic::node::Node;
-use crate::logic::node::io::{CommandResult, Input};
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::encoding::wire::WireError;
+use crate::error::{RequestError, Responder, reply};
+use crate::rpc::{Rpc, respond};
 
 enum Caller {
     User(Responder<Reply>),

@@ -1,8 +1,9 @@
 //! Tracks an `init` request, with or without `--force-new-cluster`, until its result is persisted.
 
-use crate::base::id::NodeId;
-use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::storage::writer::StateWriter;
+use skep_base::id::NodeId;
+
+use crate::error::{RequestError, Responder, reply};
+use crate::storage::writer::StateWriter;
 
 pub(crate) struct PendingInit {
     pub(crate) reply_tx: Responder<NodeId>,

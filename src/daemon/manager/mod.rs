@@ -6,26 +6,24 @@ pub(crate) mod init;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::error_chain;
+use skep_base::time::Span;
+use skep_host::secrets::vault::Vault;
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::Config;
+use skep_logic::node::io::{StorageJob, StorageResult};
+use skep_model::address::advertised_or_source;
+use skep_raft::io::{Snapshot, Timing};
 use smol::Task;
 
-use crate::base::error_chain;
-use crate::base::time::Span;
-use crate::daemon::error::{Fatal, OrFatal};
-use crate::daemon::host::{Host, random_seed};
-use crate::daemon::security::autolock;
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::damage::Remedy;
-use crate::daemon::storage::identity::Identity;
-use crate::daemon::storage::log_thread::{
-    self, LogEvent, LogRequest, LogThread, OpenedLog, Persist,
-};
-use crate::host::secrets::vault::Vault;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::Config;
-use crate::logic::node::io::{StorageJob, StorageResult};
-use crate::logic::raft::io::{Snapshot, Timing};
-use crate::model::address::advertised_or_source;
-use crate::model::cluster::FEATURE_LEVEL;
+use crate::error::{Fatal, OrFatal};
+use crate::host::{Host, random_seed};
+use crate::security::autolock;
+use crate::sink::Sink;
+use crate::storage::damage::Remedy;
+use crate::storage::identity::Identity;
+use crate::storage::log_thread::{self, LogEvent, LogRequest, LogThread, OpenedLog, Persist};
 
 /// Worker status reports are batched for this long before they are appended to the Raft log.
 const REPORT_BATCH: Span = Span::from_millis(100);

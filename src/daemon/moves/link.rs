@@ -3,16 +3,17 @@
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::daemon::host::Host;
-use crate::daemon::rpc::{RpcClient, SlowFetches};
-use crate::host::transfer::{
+use skep_base::id::{ClusterId, NodeId};
+use skep_logic::volume_moves::io::Failure;
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::standby::{FailureKind, NodeAction, NodeRequest};
+use skep_model::volume::is_bind;
+use skep_transfer::{
     FrameReader, Message, Operation, PassError, WITH_ROUNDS, round_features, write_frame,
 };
-use crate::logic::volume_moves::io::Failure;
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::standby::{FailureKind, NodeAction, NodeRequest};
-use crate::model::volume::is_bind;
+
+use crate::host::Host;
+use crate::rpc::{RpcClient, SlowFetches};
 
 /// Connects to nodes, this one included.
 #[derive(Clone, Debug)]

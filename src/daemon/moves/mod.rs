@@ -11,17 +11,18 @@ mod standby;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use skep_logic::node::io::Input as NodeInput;
+use skep_logic::standby::io as standby_io;
+use skep_logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep_model::standby::FailureKind;
+use skep_transfer::{Message, Request};
+
 use self::link::Links;
 pub(super) use self::link::serve;
-use crate::daemon::host::Host;
-use crate::daemon::rpc::RpcClient;
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::identity::Identity;
-use crate::host::transfer::{self, Message, Request};
-use crate::logic::node::io::Input as NodeInput;
-use crate::logic::standby::io as standby_io;
-use crate::logic::volume_moves::io::{Action, Failure, Input, Operation};
-use crate::model::standby::FailureKind;
+use crate::host::Host;
+use crate::rpc::RpcClient;
+use crate::sink::Sink;
+use crate::storage::identity::Identity;
 
 /// Performs an operation for as long as it is wanted, and returns its result.
 type Work = Box<dyn FnOnce(&Links, &dyn Fn() -> bool) -> NodeInput + Send>;
@@ -105,7 +106,7 @@ fn perform(
     is_wanted: &dyn Fn() -> bool,
     events: &Sink<NodeInput>,
 ) -> Result<(), Failure> {
-    use transfer::Operation::{Abort, Publish, Receive, RemoveSource, Send};
+    use skep_transfer::Operation::{Abort, Publish, Receive, RemoveSource, Send};
     let request = |volume: &str, operation| {
         Message::Request(Request { id, volume: volume.to_owned(), operation })
     };

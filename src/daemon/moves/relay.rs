@@ -7,13 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_logic::volume_moves::io::Failure;
+use skep_model::standby::Summary;
+use skep_transfer::rounds::exchange::RoundMessage;
+use skep_transfer::{FrameReader, Message, write_frame};
+
 use super::link::failure;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::host::transfer::rounds::exchange::RoundMessage;
-use crate::host::transfer::{FrameReader, Message, write_frame};
-use crate::logic::volume_moves::io::Failure;
-use crate::model::standby::Summary;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -2,12 +2,13 @@
 
 use std::cell::Cell;
 
+use skep_logic::standby::io::{Action, Operation};
+use skep_logic::volume_moves::io::Failure;
+use skep_model::standby::{FailureKind, NodeAction, Summary};
+use skep_transfer::Message;
+
 use super::link::Links;
 use super::relay;
-use crate::host::transfer::Message;
-use crate::logic::standby::io::{Action, Operation};
-use crate::logic::volume_moves::io::Failure;
-use crate::model::standby::{FailureKind, NodeAction, Summary};
 
 pub(super) fn perform(
     links: &Links,

@@ -4,12 +4,12 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::model::cluster::Fence;
-use crate::model::node::NodeDescription;
-use crate::model::protocol::peer::ManagerAddress;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+use skep_model::cluster::Fence;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::peer::ManagerAddress;
 
 /// This node's current view of the managers.
 #[derive(Clone, Debug, Default)]
@@ -116,7 +116,7 @@ impl ManagerDirectory {
     pub(super) fn guess_manager(&self, local: NodeId, use_gossip: bool) -> Option<ManagerAddress> {
         let by_gossip = self.hints.leader.filter(|_| use_gossip);
         let by_gossip = by_gossip.and_then(|node| Some((node, *self.hints.addresses.get(&node)?)));
-        let port = crate::model::address::port_of(&self.advertise);
+        let port = skep_model::address::port_of(&self.advertise);
         let announced = self.announced_from.map(|ip| (local, SocketAddr::new(ip, port)));
         let (node, address) = by_gossip.or(announced)?;
         Some(ManagerAddress { node, address: address.to_string() })

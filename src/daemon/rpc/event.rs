@@ -3,20 +3,20 @@
 use std::net::{IpAddr, SocketAddr};
 
 use async_channel::Sender;
-
-use super::server::{QueuePermit, QueuedReport};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Time;
-use crate::daemon::error::Responder;
-use crate::host::peers::Outbox;
-use crate::logic::dispatcher::io::SessionId;
-use crate::logic::manager::io::{Command, Reply};
-use crate::logic::mesh::RpcPaths;
-use crate::logic::restore::{LocalState, ReturningNode};
-use crate::model::node::Role;
-use crate::model::protocol::peer::{
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Time;
+use skep_host::peers::Outbox;
+use skep_logic::dispatcher::io::SessionId;
+use skep_logic::manager::io::{Command, Reply};
+use skep_logic::mesh::RpcPaths;
+use skep_logic::restore::{LocalState, ReturningNode};
+use skep_model::node::Role;
+use skep_model::protocol::peer::{
     CertificateId, CloseReason, Join, Joined, Refusal, Registration, Renewed, SessionUpdate,
 };
+
+use super::server::{QueuePermit, QueuedReport};
+use crate::error::Responder;
 
 /// The response channel for a request from another host. Dropping it means that no response is
 /// available now.

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_host::netlink::AddressEvents;
+use skep_os::device_events::DeviceEvents;
 use smol::future::or;
 
 use super::{RpcEvent, Shared};
-use crate::host::netlink::AddressEvents;
-use crate::host::os::device_events::DeviceEvents;
 
 /// Debounce delay, since changes come in bursts.
 const DEBOUNCE: Duration = Duration::from_secs(1);

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_io::Timer;
-
-use super::{ManagerDirectory, RpcEvent, Shared};
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::host::peers::{
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_host::peers::{
     DialError, ExpectedPeer, OutboxReceiver, OutgoingCall, PORT, ResolveError, resolve,
 };
-use crate::logic::raft::{codec, io as raft};
-use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
+use skep_raft::{codec, io as raft};
+
+use super::{ManagerDirectory, RpcEvent, Shared};
 
 /// Initial delay of the exponential redial backoff.
 const RETRY_MIN: Duration = Duration::from_millis(100);

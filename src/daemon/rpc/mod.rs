@@ -35,10 +35,24 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::sync::Mutex;
+use skep_base::time::Time;
+use skep_host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox};
+use skep_host::pki::{Credentials, PkiError, Root};
+use skep_host::runtime::Runtime;
+use skep_host::secrets::vault::Vault;
+use skep_logic::dispatcher::io::SessionId;
+use skep_logic::manager::{Manager, wire};
+use skep_model::node::{NodeDescription, Role};
+use skep_model::protocol::control::{Identity, REMOVED_MAX};
+use skep_model::protocol::peer::{CertificateId, ManagerAddress, Message, Refusal, Registration};
+use skep_os::clock::Clock;
+use skep_raft::{codec, io as raft};
 
-use crate::base::collections::BTreeMap;
-
-pub(crate) use self::calls::http::ContainerQuery;
+pub use self::calls::http::ContainerQuery;
 pub(crate) use self::calls::reachability::dial_back;
 pub(crate) use self::directory::Hints;
 use self::directory::ManagerDirectory;
@@ -47,24 +61,9 @@ pub(crate) use self::event::{
 };
 pub(crate) use self::images::standby::SlowFetches;
 pub use self::thread::RpcClient;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::sync::Mutex;
-use crate::base::time::Time;
-use crate::daemon::images::Fetcher;
-use crate::daemon::sink::Sink;
-use crate::daemon::storage::stale_images::StaleImages;
-use crate::host::os::clock::Clock;
-use crate::host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox};
-use crate::host::pki::{Credentials, PkiError, Root};
-use crate::host::runtime::Runtime;
-use crate::host::secrets::vault::Vault;
-use crate::logic::dispatcher::io::SessionId;
-use crate::logic::manager::{Manager, wire};
-use crate::logic::raft::{codec, io as raft};
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::node::{NodeDescription, Role};
-use crate::model::protocol::control::{Identity, REMOVED_MAX};
-use crate::model::protocol::peer::{CertificateId, ManagerAddress, Message, Refusal, Registration};
+use crate::images::Fetcher;
+use crate::sink::Sink;
+use crate::storage::stale_images::StaleImages;
 
 /// The epoch of a new cluster. No manager can have an older one.
 const FIRST_EPOCH: u64 = 1;
@@ -135,7 +134,7 @@ pub(crate) struct RpcConfig {
 
 /// The event loop's handle to the RPC thread.
 #[derive(Debug)]
-pub(crate) struct Rpc {
+pub struct Rpc {
     shared: Arc<Shared>,
     limits: ConnectionLimits,
     client: RpcClient,
@@ -283,7 +282,7 @@ impl Rpc {
     pub(crate) fn follow_retiring_manager(&self) {
         self.update_directory(|directory| {
             if directory.managers.is_empty() {
-                let port = crate::model::address::port_of(&directory.advertise);
+                let port = skep_model::address::port_of(&directory.advertise);
                 let callers = directory.callers.iter();
                 let address = |ip| SocketAddr::new(ip, port).to_string();
                 directory.managers = callers.map(|(node, ip)| (*node, address(*ip))).collect();
@@ -371,7 +370,7 @@ impl Rpc {
     }
 
     /// Sets the fence that the next session reports.
-    pub(crate) fn set_fence(&self, fence: crate::model::cluster::Fence) {
+    pub(crate) fn set_fence(&self, fence: skep_model::cluster::Fence) {
         self.shared.directory.lock().fence = fence;
     }
 

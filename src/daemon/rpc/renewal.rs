@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_base::time::Span;
+use skep_host::peers::{self, DialError};
+use skep_host::pki::{Credentials, CredentialsError, NodeKey, PkiError, Root};
+use skep_model::protocol::peer::{ManagerAddress, Refusal};
+use skep_model::security::validity::{CurrentCertificate, TimeSources, is_renewal_due};
+use skep_os::clock;
 
 use super::managers::{self, CallError};
 use super::{RpcEvent, Shared};
-use crate::base::time::Span;
-use crate::host::os::clock;
-use crate::host::peers::{self, DialError};
-use crate::host::pki::{Credentials, CredentialsError, NodeKey, PkiError, Root};
-use crate::model::protocol::peer::{ManagerAddress, Refusal};
-use crate::model::security::validity::{CurrentCertificate, TimeSources, is_renewal_due};
 
 /// Interval for checking whether the certificate is due for renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -100,10 +100,7 @@ pub(super) async fn renew_now(shared: &Shared, issuers: Issuers) -> bool {
     }
 }
 
-async fn renewed(
-    shared: &Shared,
-    issuers: Issuers,
-) -> Result<crate::model::node::Role, RenewError> {
+async fn renewed(shared: &Shared, issuers: Issuers) -> Result<skep_model::node::Role, RenewError> {
     let key = NodeKey::generate()?;
     let is_leader = shared.directory.lock().is_leader;
     let credentials = if is_leader {

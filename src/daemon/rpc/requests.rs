@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_base::error_chain;
+use skep_base::id::{NodeId, RequestId};
+use skep_host::peers::{is_host_up, resolve, with_timeout};
+use skep_model::protocol::peer::ManagerAddress;
+use skep_model::protocol::tunnel;
 use smol::future::or;
 
 use super::{RpcEvent, Shared, managers};
-use crate::base::error_chain;
-use crate::base::id::{NodeId, RequestId};
-use crate::host::peers::{is_host_up, resolve, with_timeout};
-use crate::model::protocol::peer::ManagerAddress;
-use crate::model::protocol::tunnel;
 
 /// Timeout for a forwarded command. The event loop retries it.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,16 +5,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::thread::Tasks;
-use super::{IncomingSession, NodeEvent, RpcEvent, Shared, calls, managers};
-use crate::base::id::NodeId;
-use crate::host::peers::{
+use skep_base::id::NodeId;
+use skep_host::peers::{
     AuthorizedCall, ConnectionError, FORWARD_IDLE_TIMEOUT, HandshakeError, Incoming, IncomingCall,
     Listener, Outbox,
 };
-use crate::logic::dispatcher::io::SessionId;
-use crate::logic::manager::wire::REPORT_BYTES_MAX;
-use crate::model::protocol::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
+use skep_logic::dispatcher::io::SessionId;
+use skep_logic::manager::wire::REPORT_BYTES_MAX;
+use skep_model::protocol::peer::{Call, Caller, CloseReason, Message, Refusal, Registration};
+
+use super::thread::Tasks;
+use super::{IncomingSession, NodeEvent, RpcEvent, Shared, calls, managers};
 
 /// Limit on the total size of reports queued for the event loop; one report may overshoot it. A
 /// node that sends another loses its session and resends its full state in the next one.

@@ -14,6 +14,13 @@ use std::time::Duration;
 
 use async_channel::Receiver;
 use async_io::Timer;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_host::peers::{
+    Connection, ConnectionError, DialError, Outbox, OutgoingCall, with_timeout,
+};
+use skep_logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
+use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 use smol::future::or;
 
 use super::calls::{local_state, reachability};
@@ -21,14 +28,7 @@ use super::directory::SessionLeader;
 use super::managers::{self, CallError};
 use super::renewal;
 use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::daemon::node_info;
-use crate::host::peers::{
-    Connection, ConnectionError, DialError, Outbox, OutgoingCall, with_timeout,
-};
-use crate::logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
-use crate::model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
+use crate::node_info;
 
 /// Delay between attempts to find the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

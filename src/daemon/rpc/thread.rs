@@ -4,11 +4,11 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
+use skep_host::peers::Listener;
+use skep_os::reactor;
 use smol::LocalExecutor;
 
 use super::{Shared, host_changes, images, renewal, server, session};
-use crate::host::os::reactor;
-use crate::host::peers::Listener;
 
 /// Capacity of the job queue, which exceeds the event loop's limit on pending commands. Overflow is
 /// dropped; forwards and probes are retried.
@@ -66,7 +66,7 @@ pub(super) fn run(
     jobs: &Receiver<Job>,
     changes: Receiver<()>,
 ) {
-    crate::host::os::log::never_block();
+    skep_os::log::never_block();
     let executor = Rc::new(LocalExecutor::new());
     let tasks = Tasks(Rc::downgrade(&executor));
     tasks.spawn(server::accept(Arc::clone(shared), listener, tasks.clone()));

@@ -1,8 +1,7 @@
 //! Lets any number of tasks wait for a change of shared state.
 
 use async_channel::{Receiver, Sender, bounded};
-
-use crate::base::sync::Mutex;
+use skep_base::sync::Mutex;
 
 /// Nothing is ever sent on the channel: closing it wakes every receiver.
 #[derive(Debug)]

@@ -4,29 +4,30 @@
 use std::cell::OnceCell;
 use std::net::SocketAddr;
 
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Span;
+use skep_host::pki::{Authority, SigningRequest, subject_and_key};
+use skep_logic::manager::io::Command;
+use skep_logic::manager::{Manager, wire};
+use skep_logic::node::Node;
+use skep_logic::node::io::Input;
+use skep_logic::security::admission::{self, Candidate};
+use skep_logic::security::trust::TrustRecord;
+use skep_logic::store::Store;
+use skep_model::address::advertised_or_source;
+use skep_model::node::Role;
+use skep_model::protocol::peer::{Join, Joined, Refusal, Renewed};
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::join_token::{JoinSecret, JoinToken};
+use skep_model::security::validity::CERTIFICATE_LIFETIME;
+use skep_os::{clock, entropy};
+
 use super::certificates;
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Span;
-use crate::daemon::error::RequestError;
-use crate::daemon::requests::{Tokens, TrustChange, check_certificate_lifetime};
-use crate::daemon::rpc::{PeerResponder, respond};
-use crate::host::os::{clock, entropy};
-use crate::host::pki::{Authority, SigningRequest, subject_and_key};
-use crate::logic::manager::io::Command;
-use crate::logic::manager::{Manager, wire};
-use crate::logic::node::Node;
-use crate::logic::node::io::Input;
-use crate::logic::security::admission::{self, Candidate};
-use crate::logic::security::trust::TrustRecord;
-use crate::logic::store::Store;
-use crate::model::address::advertised_or_source;
-use crate::model::node::Role;
-use crate::model::protocol::peer::{Join, Joined, Refusal, Renewed};
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::join_token::{JoinSecret, JoinToken};
-use crate::model::security::validity::CERTIFICATE_LIFETIME;
+use crate::error::RequestError;
+use crate::requests::{Tokens, TrustChange, check_certificate_lifetime};
+use crate::rpc::{PeerResponder, respond};
 
 const NOT_READY: &str = "the swarm's certificates are not ready yet";
 

@@ -1,14 +1,15 @@
 //! Generates unlock keys, and re-encrypts this manager's keys with them.
 
-use crate::daemon::error::RequestError;
-use crate::daemon::requests::LockChange;
-use crate::host::os::entropy;
-use crate::host::secrets::vault::{AutolockChange, Vault};
-use crate::logic::manager::io::Command;
-use crate::logic::node::io::StorageResult;
-use crate::logic::security::autolock;
-use crate::logic::store::Store;
-use crate::model::security::unlock_key::UnlockKey;
+use skep_host::secrets::vault::{AutolockChange, Vault};
+use skep_logic::manager::io::Command;
+use skep_logic::node::io::StorageResult;
+use skep_logic::security::autolock;
+use skep_logic::store::Store;
+use skep_model::security::unlock_key::UnlockKey;
+use skep_os::entropy;
+
+use crate::error::RequestError;
+use crate::requests::LockChange;
 
 /// Applies a version of the autolock setting to the files. Waits for the disk.
 pub(crate) fn reseal(vault: &Vault, version: u64, key: Option<&UnlockKey>) -> StorageResult {

@@ -1,15 +1,16 @@
 //! Generates root CAs and signs node certificates.
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::{Span, Wall};
-use crate::daemon::error::{Fatal, OrFatal};
-use crate::host::os::{clock, entropy};
-use crate::host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::logic::store::Store;
-use crate::model::node::Role;
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::{Span, Wall};
+use skep_host::pki::{Authority, Credentials, NodeKey, PkiError, Root, SigningRequest};
+use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::store::Store;
+use skep_model::node::Role;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, TimeSources, Validity};
+use skep_os::{clock, entropy};
+
+use crate::error::{Fatal, OrFatal};
 
 /// Parses the issuing root and checks its key.
 pub(crate) fn parse_trust(stored: StoredTrust) -> Result<TrustRecord, PkiError> {
@@ -91,8 +92,9 @@ pub(crate) fn restored_credentials(store: &Store, node: NodeId) -> Result<Creden
 
 #[cfg(test)]
 mod tests {
+    use skep_model::protocol::peer::CertificateId;
+
     use super::*;
-    use crate::model::protocol::peer::CertificateId;
 
     #[test]
     fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {

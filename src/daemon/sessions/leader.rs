@@ -3,16 +3,17 @@
 //!
 //! Dropping [`LeaderSessions`] closes all sessions, and the workers find the next leader.
 
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{IncomingSession, NodeEvent, Rpc};
-use crate::host::peers::Outbox;
-use crate::logic::dispatcher::io::{Input, Output, SessionId, SessionRequest};
-use crate::logic::manager::io::Assignments;
-use crate::logic::manager::wire;
-use crate::logic::mesh;
-use crate::model::protocol::peer::{CloseReason, Message, Refusal, Registration};
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::Outbox;
+use skep_logic::dispatcher::io::{Input, Output, SessionId, SessionRequest};
+use skep_logic::manager::io::Assignments;
+use skep_logic::manager::wire;
+use skep_logic::mesh;
+use skep_model::protocol::peer::{CloseReason, Message, Refusal, Registration};
+
+use crate::rpc::{IncomingSession, NodeEvent, Rpc};
 
 /// The send queues of the sessions.
 #[derive(Default)]

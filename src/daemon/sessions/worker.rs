@@ -1,13 +1,14 @@
 //! This node's connection to the leader: decodes what the leader sends, and sends reports and the
 //! shutdown notification. A method that sends returns the session's input if it fails.
 
-use crate::base::error_chain;
-use crate::daemon::rpc::{LeaderEvent, Rpc};
-use crate::host::peers::Outbox;
-use crate::logic::manager::io::Report;
-use crate::logic::manager::wire;
-use crate::logic::worker_session::{Input, LeaderMessage};
-use crate::model::protocol::peer::{CloseReason, Message};
+use skep_base::error_chain;
+use skep_host::peers::Outbox;
+use skep_logic::manager::io::Report;
+use skep_logic::manager::wire;
+use skep_logic::worker_session::{Input, LeaderMessage};
+use skep_model::protocol::peer::{CloseReason, Message};
+
+use crate::rpc::{LeaderEvent, Rpc};
 
 /// Session numbers and send queues. Dropping a queue closes its connection after its messages.
 #[derive(Default)]

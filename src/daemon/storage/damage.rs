@@ -10,16 +10,17 @@ use std::error::Error;
 use std::fmt::Display;
 use std::path::Path;
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::pki::CredentialsError;
+use skep_host::secrets::vault::VaultError;
+use skep_os::disk::KeyError;
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::state_file::StateFileError;
+use skep_os::disk::wal::WalError;
+
 use super::node_files;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::Fatal;
-use crate::host::disk::KeyError;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::state_file::StateFileError;
-use crate::host::disk::wal::WalError;
-use crate::host::pki::CredentialsError;
-use crate::host::secrets::vault::VaultError;
+use crate::error::Fatal;
 
 /// What the user must do before the daemon can start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,8 +120,9 @@ fn shell_word(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use skep_os::disk::FileError;
+
     use super::*;
-    use crate::host::disk::FileError;
 
     #[test]
     fn only_damage_gets_a_remedy_and_its_paths_are_quoted() {

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::Kind;
+use skep_base::id::{ClusterId, NodeId};
+use skep_host::net::address;
+use skep_model::error_code::CodedError;
+use skep_os::disk::state_file;
 
-use crate::base::id::{ClusterId, NodeId};
-use crate::daemon::requests::InitRequest;
-use crate::host::disk::state_file;
-use crate::host::net::address;
-use crate::model::encoding::wire::Kind;
-use crate::model::error_code::CodedError;
+use crate::requests::InitRequest;
 
 /// Format version of [`Identity`].
 const IDENTITY_VERSION: u16 = 2;
@@ -96,7 +96,7 @@ mod tests {
         let (node, cluster) = (NodeId::new(1), ClusterId::new(2));
         let v1 = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
         state_file::write(&Identity::path(&dir), Kind::NODE, 1, &v1).unwrap();
-        let error = crate::base::error_chain::format(&Identity::read(&dir).unwrap_err());
+        let error = skep_base::error_chain::format(&Identity::read(&dir).unwrap_err());
         assert!(error.contains("node/identity") && error.contains("older than skep 0.1.0"));
         std::fs::remove_dir_all(&dir).unwrap();
     }

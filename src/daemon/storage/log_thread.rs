@@ -12,20 +12,21 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
+use skep_base::encoding::wire::LogRecord;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::install::stored_level;
+use skep_host::secrets::vault::Vault;
+use skep_logic::manager::io::Input;
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::newest_segment;
+use skep_os::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
+use skep_raft::codec;
+use skep_raft::io::{self as raft, Recovered, Snapshot, Ticket};
+
 use super::damage::Remedy;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::Fatal;
-use crate::daemon::sink::Sink;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::newest_segment;
-use crate::host::disk::wal::{APPEND_BYTES_MAX, Wal, WalError};
-use crate::host::install::stored_level;
-use crate::host::secrets::vault::Vault;
-use crate::logic::manager::io::Input;
-use crate::logic::raft::codec;
-use crate::logic::raft::io::{self as raft, Recovered, Snapshot, Ticket};
-use crate::model::encoding::wire::LogRecord;
+use crate::error::Fatal;
+use crate::sink::Sink;
 
 /// A request to the log thread.
 #[derive(Debug)]
@@ -44,7 +45,7 @@ pub(crate) enum LogRequest {
 
 /// The result of a [`LogRequest`].
 #[derive(Debug)]
-pub(crate) enum LogEvent {
+pub enum LogEvent {
     /// All writes up to and including this ticket are durable.
     Persisted {
         ticket: Ticket,

@@ -7,16 +7,16 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Since;
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_host::dataplane::SOCKET_NAME;
+use skep_logic::mesh::{MeshRecord, MeshRecords, Update};
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::state_file;
 
 use super::node_files;
 use super::writer::StateWriter;
-use crate::base::error_chain;
-use crate::host::dataplane::SOCKET_NAME;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::state_file;
-use crate::logic::mesh::{MeshRecord, MeshRecords, Update};
-use crate::model::encoding::schema::Since;
-use crate::model::encoding::wire::Kind;
 
 const FORMAT_VERSION: u16 = 1;
 

@@ -5,16 +5,15 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::pki::Credentials;
-use crate::host::secrets::vault;
-use crate::logic::mesh::MeshRecord;
-use crate::model::encoding::wire::Kind;
-use crate::model::protocol::peer::{MANAGERS_MAX, ManagerAddress};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_base::id::NodeId;
+use skep_host::pki::Credentials;
+use skep_host::secrets::vault;
+use skep_logic::mesh::MeshRecord;
+use skep_model::protocol::peer::{MANAGERS_MAX, ManagerAddress};
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::state_file::{self, StateFileError};
 
 /// Format version of the manager addresses file.
 const MANAGERS_VERSION: u16 = 1;

@@ -5,19 +5,19 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::Kind;
+use skep_base::id::TaskId;
+use skep_base::io_error::if_exists;
+use skep_host::images::InUse;
+use skep_logic::image_gc::{self, TaskUse};
+use skep_model::cluster::Fence;
+use skep_model::image::digest::Digest;
+use skep_model::network::Network;
+use skep_model::task::Task;
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::state_file::{self, StateFileError};
 
 use super::node_files;
-use crate::base::id::TaskId;
-use crate::base::io_error::if_exists;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::images::InUse;
-use crate::logic::image_gc::{self, TaskUse};
-use crate::logic::manager::io::Fence;
-use crate::model::encoding::wire::Kind;
-use crate::model::image::digest::Digest;
-use crate::model::network::Network;
-use crate::model::task::Task;
 
 /// Version of [`TaskRecord`].
 const RECORD_VERSION: u16 = 3;
@@ -161,9 +161,9 @@ pub(crate) enum RecordsError {
 #[cfg(test)]
 mod tests {
     use expect_test::{ExpectFile, expect_file};
+    use skep_model::fixture as sample;
 
     use super::*;
-    use crate::model::fixture as sample;
 
     fn record(task: Task, networks: Vec<Network>, local_sequence: Option<u32>) -> TaskRecord {
         let fence = Fence { epoch: 1, term: 2, index: 300 };
@@ -212,7 +212,7 @@ mod tests {
         std::fs::write(&path, bytes_of(&pre_release)).unwrap();
         let error = TaskRecord::read(&data, id).unwrap_err();
         assert!(!error.is_damage(), "the daemon would replace a damaged record");
-        assert!(crate::base::error_chain::format(&error).contains("older than skep 0.1.0"));
+        assert!(skep_base::error_chain::format(&error).contains("older than skep 0.1.0"));
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -5,11 +5,12 @@
 
 use std::sync::Arc;
 
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::daemon::storage::records::TaskRecord;
-use crate::host::disk::layout::DataRoot;
-use crate::host::images::ImageStore;
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_host::images::ImageStore;
+use skep_os::disk::layout::DataRoot;
+
+use crate::storage::records::TaskRecord;
 
 /// Compares this node's tasks with its image store.
 #[derive(Clone, Debug)]

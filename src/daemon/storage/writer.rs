@@ -6,13 +6,14 @@
 
 use std::sync::Arc;
 
+use skep_base::sync::Mutex;
+use skep_logic::mesh::MeshRecord;
+use skep_model::protocol::peer::ManagerAddress;
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::state_file::StateFileError;
+
 use super::identity::Identity;
 use super::node_files::{self, StoredGossip};
-use crate::base::sync::Mutex;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::state_file::StateFileError;
-use crate::logic::mesh::MeshRecord;
-use crate::model::protocol::peer::ManagerAddress;
 
 /// Writes one file. The flag says whether the write must be synced.
 type Write = Box<dyn FnOnce(&DataRoot, bool) -> Result<(), StateFileError> + Send>;

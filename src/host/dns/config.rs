@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nix::net::if_::if_nametoindex;
 
-use crate::host::net::files::values;
+use crate::net::files::values;
 
 pub(super) const PORT: u16 = 53;
 

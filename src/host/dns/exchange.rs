@@ -5,12 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use async_io::{Async, Timer};
+use skep_os::entropy;
 use smol::future::{or, yield_now};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::config::Config;
 use super::message::{self, FLAG_RECURSION_DESIRED, Reply};
-use crate::host::os::entropy;
 
 /// Shorter than a server's head start, so that one lost packet does not change who answers.
 const RESEND_INTERVAL: Duration = Duration::from_millis(700);

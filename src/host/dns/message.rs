@@ -29,7 +29,7 @@ const RECORDS_MAX: usize = 64;
 
 /// A name server's response.
 #[derive(Debug)]
-pub(crate) enum Reply {
+pub enum Reply {
     /// Empty if the name does not exist, or has no address of the requested family.
     Addresses(Vec<IpAddr>),
     Truncated,
@@ -84,7 +84,7 @@ pub fn parse_response(packet: &[u8]) -> Option<Response> {
 
 /// Parses any bytes. `None` unless they respond to `query`. Every address in the answer section
 /// counts, because the server has followed any CNAME records.
-pub(crate) fn parse_reply(packet: &[u8], query: &[u8]) -> Option<Reply> {
+pub fn parse_reply(packet: &[u8], query: &[u8]) -> Option<Reply> {
     let (flags, answers) = (read_u16(packet, 2)?, read_u16(packet, 6)?);
     let question = packet.get(HEADER_BYTES..query.len())?;
     let is_match =

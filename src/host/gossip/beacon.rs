@@ -17,10 +17,10 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use ring::hmac;
+use skep_base::time::{Span, Time};
+use skep_os::entropy;
 
-use crate::base::time::{Span, Time};
-use crate::host::net::address;
-use crate::host::os::entropy;
+use crate::net::address;
 
 /// Version 1 and kind 4, which follows the kinds in `seal`.
 const FIRST_BYTE: u8 = 0x14;
@@ -96,7 +96,7 @@ impl BeaconFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::gossip::seal::{HEADER_BYTES, Header, TAG_BYTES};
+    use crate::gossip::seal::{HEADER_BYTES, Header, TAG_BYTES};
 
     const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 

@@ -3,11 +3,12 @@
 //! A message's fragments have consecutive counters, so the first counter identifies the message. An
 //! incomplete message is dropped after [`REASSEMBLY_TIMEOUT`]; gossip retransmits.
 
+use skep_base::collections::BTreeMap;
+use skep_base::time::{Span, Time};
+
 use super::MESSAGE_BYTES_MAX;
 use super::seal::{HEADER_BYTES, Salt, TAG_BYTES};
 use super::session::DATAGRAM_BYTES_MAX;
-use crate::base::collections::BTreeMap;
-use crate::base::time::{Span, Time};
 
 /// Reassembly timeout.
 const REASSEMBLY_TIMEOUT: Span = Span::from_secs(2);

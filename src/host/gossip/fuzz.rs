@@ -5,15 +5,15 @@ use std::hint::black_box;
 use std::net::SocketAddr;
 
 use chitchat::ChitchatId;
+use skep_base::time::Time;
 
 use super::filter::MessageFilter;
 use super::fragments::Reassembler;
 use super::session::SessionLayer;
 use super::{AdmittedNodes, Counters, Key, Keys, Salt, compact, wire};
-use crate::base::time::Time;
 
 /// Treats the bytes as a datagram, as a series of fragments, and as a decrypted message.
-pub(crate) fn gossip(bytes: &[u8]) {
+pub fn gossip(bytes: &[u8]) {
     let (from, salt) = (SocketAddr::from(([10, 0, 0, 1], 7946)), Salt([1; 12]));
     let keys = Keys { primary: Key::new([2; 32]), secondary: None };
     let mut session = SessionLayer::new("swarm", keys, salt);

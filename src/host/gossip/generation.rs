@@ -6,9 +6,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::os::entropy;
-use crate::model::encoding::wire::Kind;
+use skep_base::encoding::wire::Kind;
+use skep_os::disk::state_file::{self, StateFileError};
+use skep_os::entropy;
 
 const FILE: &str = "generation";
 const VERSION: u16 = 1;

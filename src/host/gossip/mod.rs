@@ -24,12 +24,12 @@ use std::thread::JoinHandle;
 use async_channel::Receiver;
 use async_io::Async;
 use nix::sys::socket::SockType;
+use skep_base::collections::BTreeMap;
+use skep_base::time::Time;
+use skep_os::clock::Clock;
+use skep_os::reactor::Socket;
 
-use crate::base::collections::BTreeMap;
-use crate::base::time::Time;
-use crate::host::net::address;
-use crate::host::os::clock::Clock;
-use crate::host::os::reactor::Socket;
+use crate::net::address;
 
 mod beacon;
 mod compact;
@@ -37,7 +37,7 @@ mod counters;
 mod filter;
 mod fragments;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod generation;
 mod ping;
 mod seal;
@@ -49,13 +49,13 @@ mod window;
 mod wire;
 
 pub use counters::{Counter, Counters};
-pub(crate) use ping::ping;
+pub use ping::ping;
 pub use seal::{Key, Keys, Salt};
 pub use shared::AdmittedNodes;
 use shared::SharedState;
 
 /// The gossip port, the same on every node.
-pub(crate) const PORT: u16 = 7946;
+pub const PORT: u16 = 7946;
 
 /// Maximum message size (chitchat's own limit).
 pub(crate) const MESSAGE_BYTES_MAX: usize = 65_507;
@@ -226,13 +226,13 @@ impl Gossip {
     }
 
     /// Broadcasts this node's address on its LAN, so that members contact it. Does not block.
-    pub(crate) fn send_beacon(&self) -> io::Result<()> {
+    pub fn send_beacon(&self) -> io::Result<()> {
         beacon::broadcast(&self.shared.config.cluster, self.shared.config.advertise)
     }
 
     /// The sources of the beacons received since the last call, which [`Gossip::changes`] signals.
     /// They are unverified.
-    pub(crate) fn take_beacon_sources(&self) -> Vec<IpAddr> {
+    pub fn take_beacon_sources(&self) -> Vec<IpAddr> {
         self.shared.take_unreported_beacons()
     }
 
@@ -248,7 +248,7 @@ impl Gossip {
     }
 
     /// Asks the thread to exit, and returns whether it has. Dropping `self` then does not wait.
-    pub(crate) fn poll_stop(&self) -> bool {
+    pub fn poll_stop(&self) -> bool {
         self.shared.stop();
         self.thread.as_ref().is_none_or(|thread| thread.is_finished())
     }

@@ -6,14 +6,15 @@
 use std::io;
 use std::net::SocketAddr;
 
+use skep_base::time::Time;
+use skep_os::entropy;
+
 use super::session::SessionLayer;
 use super::{Counters, Keys, Salt};
-use crate::base::time::Time;
-use crate::host::net::reachability;
-use crate::host::os::entropy;
+use crate::net::reachability;
 
 /// Sends a Hello and waits for the Welcome.
-pub(crate) async fn ping(cluster: &str, keys: Keys, to: SocketAddr) -> io::Result<()> {
+pub async fn ping(cluster: &str, keys: Keys, to: SocketAddr) -> io::Result<()> {
     let mut session = Box::new(SessionLayer::new(cluster, keys, Salt(entropy::bytes()?)));
     let (_, hello) = session.send(Time(0), to, &[]).pop().ok_or(io::ErrorKind::InvalidInput)?;
     let counters = Counters::default();

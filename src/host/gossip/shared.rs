@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, bounded};
 use chitchat::ChitchatId;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::sync::Mutex;
+use skep_base::time::{Span, Time};
 
 use super::beacon::{ACCEPTED_MAX, BeaconFilter};
 use super::counters::Counters;
 use super::seal::Keys;
 use super::{Config, Member};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::sync::Mutex;
-use crate::base::time::{Span, Time};
 
 /// A longer gap between loop iterations (normally half a second) means the process was suspended or
 /// starved.

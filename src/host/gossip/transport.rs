@@ -10,6 +10,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatId};
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
+use skep_os::reactor::Socket;
 use tokio::net::{Boxed, Datagram};
 
 use super::compact::{self, DecodedMessage, TaggedDigest};
@@ -18,9 +21,6 @@ use super::filter::{FilteredMessage, MessageFilter};
 use super::session::{DATAGRAM_BYTES_MAX, SessionLayer};
 use super::shared::SharedState;
 use super::{MESSAGE_BYTES_MAX, beacon, wire};
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::host::os::reactor::Socket;
 
 /// Delay after a socket error, so that a persistent error does not cause a busy loop.
 const ERROR_DELAY: Duration = Duration::from_millis(10);

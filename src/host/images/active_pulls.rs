@@ -2,10 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_model::engine::task::PullStatus;
+use skep_model::image::report::PullEvent;
+
 use super::store::ImageStore;
-use crate::base::collections::BTreeMap;
-use crate::model::engine::task::PullStatus;
-use crate::model::image::report::PullEvent;
 
 /// The running pulls, by the image name in the task's spec. The executor runs one pull per name.
 pub(super) type ActivePulls = BTreeMap<String, PullState>;
@@ -33,25 +34,25 @@ struct Layer {
 
 /// Publishes the progress of one pull until it is dropped.
 #[derive(Debug)]
-pub(crate) struct PullTracker<'a> {
+pub struct PullTracker<'a> {
     store: &'a ImageStore,
     image: &'a str,
 }
 
 impl ImageStore {
-    pub(crate) fn track_pull<'a>(&'a self, image: &'a str) -> PullTracker<'a> {
+    pub fn track_pull<'a>(&'a self, image: &'a str) -> PullTracker<'a> {
         self.inner.active_pulls.lock().entry(image.to_owned()).or_default().watch(Instant::now());
         PullTracker { store: self, image }
     }
 
     /// The images of the tracked pulls that hang.
-    pub(crate) fn stalled_pulls(&self) -> Vec<String> {
+    pub fn stalled_pulls(&self) -> Vec<String> {
         let (pulls, now) = (self.inner.active_pulls.lock(), Instant::now());
         pulls.iter().filter(|it| it.1.is_stalled(now)).map(|it| it.0.clone()).collect()
     }
 
     /// The progress of the tracked pulls that have reported any, by image name.
-    pub(crate) fn active_pulls(&self) -> BTreeMap<String, PullStatus> {
+    pub fn active_pulls(&self) -> BTreeMap<String, PullStatus> {
         let pulls = self.inner.active_pulls.lock();
         let started = pulls.iter().filter(|(_, state)| !state.phase.is_empty());
         started.map(|(image, state)| (image.clone(), state.status())).collect()
@@ -59,7 +60,7 @@ impl ImageStore {
 }
 
 impl PullTracker<'_> {
-    pub(crate) fn record(&self, event: PullEvent) {
+    pub fn record(&self, event: PullEvent) {
         let mut pulls = self.store.inner.active_pulls.lock();
         let state = pulls.entry(self.image.to_owned()).or_default();
         state.apply(event);

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use crate::base::base64;
-pub use crate::model::security::registry_auth::RegistryAuth as Credentials;
+use skep_base::base64;
+pub use skep_model::security::registry_auth::RegistryAuth as Credentials;
 
 /// Maximum repositories with cached credentials; the oldest entry is evicted.
 const CACHE_ENTRIES_MAX: usize = 256;

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 
 use log::warn;
 use ring::digest::{Context, SHA256};
+use skep_model::image::digest::Digest;
 
 use super::decode::{HashingReader, digest_of, finish};
 use super::error::{ImageError, Result, read_failed};
 use super::limits::SpaceGuard;
 use super::store::{Claim, Inner, TempPath};
-use crate::model::image::digest::Digest;
 
 /// Bytes copied at a time.
 pub(super) const COPY_BYTES: usize = 64 * 1024;

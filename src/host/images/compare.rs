@@ -11,13 +11,13 @@ use std::path::Path;
 
 use nix::sys::stat::makedev;
 use rustix::io::Errno;
+use skep_archive::metadata::is_portable_xattr;
+use skep_archive::{Entry, Kind, Symlinks, TarStream, Tree, decompress, descriptor_path};
 
 use super::blobs::COPY_BYTES;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits};
 use super::unpack::{OPAQUE_XATTR, WHITEOUT, WHITEOUT_META, WHITEOUT_OPAQUE, components};
-use crate::archive::metadata::is_portable_xattr;
-use crate::archive::{Entry, Kind, Symlinks, TarStream, Tree, decompress, descriptor_path};
 
 /// Returns the positions of the entries of the layer in `source` that differ from their files below
 /// `root`. A file that cannot be read differs.

@@ -3,23 +3,22 @@
 use std::io::{self, Read};
 
 use ring::digest::{Context, SHA256};
-
-use crate::model::image::digest::Digest;
+use skep_model::image::digest::Digest;
 
 /// A reader that hashes and counts the bytes read through it.
-pub(in crate::host) struct HashingReader<R> {
+pub(crate) struct HashingReader<R> {
     inner: R,
     context: Context,
     bytes: u64,
 }
 
 impl<R: Read> HashingReader<R> {
-    pub(in crate::host) fn new(inner: R) -> Self {
+    pub(crate) fn new(inner: R) -> Self {
         Self { inner, context: Context::new(&SHA256), bytes: 0 }
     }
 
     /// The digest and length of the data read.
-    pub(in crate::host) fn finish(self) -> (Digest, u64) {
+    pub(crate) fn finish(self) -> (Digest, u64) {
         (finish(self.context), self.bytes)
     }
 }

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use skep_model::image::digest::Digest;
+use skep_model::image::record::ImageConfig;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::Distribution;
+use skep_model::image::variant::ImageVariant;
+
 use super::auth::Credentials;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
-use crate::model::image::digest::Digest;
-use crate::model::image::record::ImageConfig;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::Distribution;
-use crate::model::image::variant::ImageVariant;
 
 /// Timeout for each step of resolving a reference.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ impl ImageStore {
 
     /// Resolves the tag of a task. Makes one attempt, because another node may have the image, and
     /// the pull retries otherwise.
-    pub(crate) fn digest_for_task(
+    pub fn digest_for_task(
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
@@ -72,7 +73,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// The image is not on this node, and the registry does not provide it for this platform.
-    pub(crate) fn look_up_configuration(
+    pub fn look_up_configuration(
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
@@ -141,7 +142,7 @@ impl ImageStore {
 
     /// Empty if this node lacks the index or manifest `root`.
     #[must_use]
-    pub(crate) fn stored_variants(&self, root: Digest) -> Vec<ImageVariant> {
+    pub fn stored_variants(&self, root: Digest) -> Vec<ImageVariant> {
         let state = self.inner.state.lock();
         let stored = state.roots.by_digest.get(&root).into_iter().flat_map(|it| it.variants.iter());
         stored
@@ -151,12 +152,12 @@ impl ImageStore {
 
     /// The daemon's registry settings.
     #[must_use]
-    pub(crate) fn registry_config(&self) -> &RegistryConfig {
+    pub fn registry_config(&self) -> &RegistryConfig {
         &self.inner.registry
     }
 
     /// Caches a repository's credentials for [`pull_for_task`](Self::pull_for_task).
-    pub(crate) fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
+    pub fn cache_credentials(&self, reference: &Reference, credentials: Credentials) {
         let mut cache = self.inner.credentials.lock();
         cache.put(&reference.name(), credentials);
     }

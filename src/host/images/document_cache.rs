@@ -9,10 +9,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use skep_base::sync::Mutex;
+use skep_model::image::digest::Digest;
+
 use super::limits::Limits;
 use super::manifest::{Document, read_document};
-use crate::base::sync::Mutex;
-use crate::model::image::digest::Digest;
 
 /// Limits on all documents together. Beyond either, the oldest documents are dropped.
 const BYTES_MAX: usize = 2 << 20;

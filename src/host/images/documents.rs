@@ -4,6 +4,10 @@
 use std::io::{self, Read};
 use std::time::Instant;
 
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
+
 use super::blobs::verify;
 use super::decode::digest_of;
 use super::error::{ImageError, Result};
@@ -11,9 +15,6 @@ use super::manifest::{self, Descriptor, Document, Manifest};
 use super::registry::Session;
 use super::sources::{Attempt, Peer, Sources, Transfer};
 use super::store::Inner;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::Reference;
 
 /// The most indexes on the way to a manifest.
 const INDEX_DEPTH_MAX: usize = 2;

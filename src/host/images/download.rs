@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::time::Instant;
 
 use log::debug;
+use skep_model::host_error::ErrorKind;
 use ureq::Body;
 use ureq::http::{Response, StatusCode};
 
@@ -20,7 +21,6 @@ use super::sources::{Attempt, Peer, Transfer};
 use super::store::FetchSlot;
 use super::tail::{Tail, Written};
 use super::throughput::{Throughput, ThroughputMeter};
-use crate::model::host_error::ErrorKind;
 
 /// Maximum requests to the registry per blob, regardless of progress.
 const REGISTRY_ATTEMPTS_MAX: u32 = 100;

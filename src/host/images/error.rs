@@ -6,15 +6,15 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::archive::ArchiveError;
-use crate::base::error_chain;
-use crate::base::units::human_size_3;
-use crate::host::disk::state_file::StateFileError;
-use crate::model::host_error::{ErrorKind, HostError};
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::ReferenceError;
+use skep_archive::ArchiveError;
+use skep_base::error_chain;
+use skep_base::units::human_size_3;
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::ReferenceError;
+use skep_os::disk::state_file::StateFileError;
 
-pub type Result<T> = std::result::Result<T, ImageError>;
+pub(crate) type Result<T> = std::result::Result<T, ImageError>;
 
 /// Error from an image operation.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,10 @@ use std::time::{Duration, Instant};
 
 use async_channel::Sender;
 use log::{debug, warn};
+use skep_base::error_chain;
+use skep_base::sync::Mutex;
+use skep_model::image::digest::Digest;
+use skep_model::image::report::PullEvent;
 
 use super::download::Download;
 use super::error::{ImageError, Result};
@@ -24,10 +28,6 @@ use super::partial::PartialBlob;
 use super::sources::Sources;
 use super::store::{Claim, FetchSlot, Inner};
 use super::tail::{Tail, TailReader, Written};
-use crate::base::error_chain;
-use crate::base::sync::Mutex;
-use crate::model::image::digest::Digest;
-use crate::model::image::report::PullEvent;
 
 /// Progress events are dropped while this many events are queued for the caller.
 const EVENTS_MAX: usize = 64;

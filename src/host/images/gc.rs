@@ -9,16 +9,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::image::digest::Digest;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::{PruneReport, Removed};
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
+
 use super::error::{ImageError, Result};
 use super::record::{self, StoredImage};
 use super::store::{ImageStore, Inner, State, TempPath};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::image::digest::Digest;
-use crate::model::image::record::ImageRecord;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::{PruneReport, Removed};
 
 /// Images that containers need, each with the id of one such container.
 pub type InUse = BTreeMap<Digest, String>;

@@ -10,17 +10,17 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde_json::json;
+use skep_base::time::Wall;
+use skep_model::image::digest::Digest;
+use skep_model::image::record::{ImageRecord, LayerRecord};
+use skep_model::image::reference::HELLO_NAME;
+use skep_model::image::report::PullEvent;
 
 use super::decode::{HashingReader, digest_of};
 use super::error::{ImageError, Result};
 use super::manifest::read_configuration;
 use super::record::StoredImage;
 use super::store::{Claim, ImageStore};
-use crate::base::time::Wall;
-use crate::model::image::digest::Digest;
-use crate::model::image::record::{ImageRecord, LayerRecord};
-use crate::model::image::reference::HELLO_NAME;
-use crate::model::image::report::PullEvent;
 
 /// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,13 @@
 //! The build steps of an image, from its configuration.
 
+use skep_model::engine::reflect::json_keys;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::report::BuildStep;
+
 use super::error::{ImageError, Result};
 use super::store::ImageStore;
-use crate::model::engine::reflect::json_keys;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::ImageRecord;
-use crate::model::image::report::BuildStep;
 
 #[derive(Default)]
 struct RawConfiguration {

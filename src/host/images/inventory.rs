@@ -5,13 +5,14 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+
 use super::error::{ImageError, Result};
 use super::record::Origin;
 use super::store::{ImageStore, not_found};
 use super::variants::Variant;
-use crate::base::collections::BTreeMap;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
 
 /// An image whose root document is stored on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]

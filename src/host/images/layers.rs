@@ -8,18 +8,18 @@ use std::path::Path;
 
 use log::warn;
 use nix::unistd::syncfs;
+use skep_base::collections::BTreeSet;
+use skep_base::io_error::ignore_not_found;
+use skep_model::image::digest::Digest;
+use skep_model::image::record::LayerRecord;
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::record::{self, StoredLayer};
 use super::store::{Claim, Inner, TempPath, not_found};
 use super::unpack::unpack;
-use crate::base::collections::BTreeSet;
-use crate::base::io_error::ignore_not_found;
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::image::digest::Digest;
-use crate::model::image::record::LayerRecord;
 
 impl Inner {
     /// An unpacked layer's metadata; `None` if the layer is absent.

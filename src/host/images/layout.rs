@@ -8,6 +8,10 @@ use std::io::Read;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::reflect::json_keys;
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
 
 use super::blobs::{BlobWriter, Staged};
 use super::decode::digest_of;
@@ -16,10 +20,6 @@ use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::check_configuration;
 use super::staging::{Archive, blob_name};
 use super::variants::{VARIANTS_MAX, is_linux_image};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::engine::reflect::json_keys;
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
 
 /// The annotation with an image's full name.
 pub(super) const ANNOTATION_NAME: &str = "io.containerd.image.name";

@@ -4,10 +4,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
+use skep_model::image::collection::DiskSpace;
 
 use super::error::{ImageError, Result};
 use super::pressure::Collector;
-use crate::model::image::collection::DiskSpace;
 
 /// What a hostile registry or archive cannot exceed.
 #[derive(Clone, Debug)]

@@ -12,6 +12,14 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 
+use skep_archive::decompress;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::image::digest::Digest;
+use skep_model::image::record::LayerRecord;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::LoadedName;
+use skep_model::image::report::PullEvent;
+
 use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::layout::ArchiveImage;
@@ -21,13 +29,6 @@ use super::record::{Origin, StoredImage};
 use super::staging::Archive;
 use super::store::{Claim, ImageStore, Inner, Pins};
 use super::variants::Variant;
-use crate::archive::decompress;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::image::digest::Digest;
-use crate::model::image::record::LayerRecord;
-use crate::model::image::reference::Reference;
-use crate::model::image::report::LoadedName;
-use crate::model::image::report::PullEvent;
 
 /// What a load need not check again.
 struct Verified {

@@ -4,14 +4,14 @@
 //! any case, as in Docker: an image that spells `User` as `user` must not run as root.
 
 use serde_json::{Value, json};
+use skep_base::collections::BTreeMap;
+use skep_model::engine::reflect::json_keys;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::{Healthcheck, ImageConfig};
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
-use crate::base::collections::BTreeMap;
-use crate::model::engine::reflect::json_keys;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::{Healthcheck, ImageConfig};
 
 /// The `Accept` header for manifest requests.
 pub(super) const ACCEPT: &str = "application/vnd.docker.distribution.manifest.v2+json, \

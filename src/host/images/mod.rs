@@ -22,7 +22,7 @@ mod active_pulls;
 mod auth;
 mod blobs;
 mod compare;
-pub(in crate::host) mod decode;
+pub(crate) mod decode;
 mod distribution;
 mod document_cache;
 mod documents;
@@ -62,22 +62,16 @@ mod unresponsive;
 mod variants;
 mod writeback;
 
-pub use crate::model::host_error::ErrorKind;
-pub use crate::model::image::platform::Platform;
-pub use crate::model::image::record::{Healthcheck, ImageConfig, ImageRecord, LayerRecord};
-pub use crate::model::image::report::{
-    BuildStep, Distribution, LoadedName, PruneReport, PullEvent, Removed,
-};
 pub use auth::Credentials;
-pub use error::{ImageError, Result};
+pub use error::ImageError;
 pub use gc::InUse;
 pub use inventory::Holding;
 pub use limits::Limits;
-pub use pressure::{Collector, Trigger};
+pub use pressure::Trigger;
 pub use pull::PullRequest;
-pub(crate) use registry::certificates;
+pub use registry::certificates;
 pub use registry::{Mirror, ProxyConfig, RegistryConfig};
-pub use save::SavedArchive;
+use skep_model::image::platform::Platform;
 pub use sources::{Peer, PeerCopies};
 pub use store::{ImageStore, Lease};
 pub use throughput::ThroughputLimits;

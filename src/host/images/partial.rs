@@ -12,6 +12,8 @@ use std::time::{Duration, SystemTime};
 
 use log::warn;
 use ring::digest::{Context, SHA256};
+use skep_base::io_error::ignore_not_found;
+use skep_model::image::digest::Digest;
 
 use super::blobs::COPY_BYTES;
 use super::decode::finish;
@@ -20,8 +22,6 @@ use super::gc::needed_digests;
 use super::limits::SpaceGuard;
 use super::store::{ImageStore, Inner, State, TempPath};
 use super::writeback::Writeback;
-use crate::base::io_error::ignore_not_found;
-use crate::model::image::digest::Digest;
 
 /// The directory's name, below the store's root.
 pub(super) const DIRECTORY: &str = "partial";

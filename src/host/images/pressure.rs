@@ -9,15 +9,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 use std::time::{Duration, Instant};
 
+use skep_base::sync::Mutex;
+use skep_model::image::collection::{DiskSpace, ImageNames, LocalImage};
+use skep_model::image::digest::Digest;
+use skep_model::image::record::LayerRecord;
+use skep_model::image::reference::Reference;
+
 use super::error::Result;
 use super::limits::{SpaceGuard, disk_space};
 use super::manifest::Descriptor;
 use super::store::{ImageStore, Inner};
-use crate::base::sync::Mutex;
-use crate::model::image::collection::{DiskSpace, ImageNames, LocalImage};
-use crate::model::image::digest::Digest;
-use crate::model::image::record::LayerRecord;
-use crate::model::image::reference::Reference;
 
 /// How long the disk counts as full after an image has not fitted. Its partial download is removed,
 /// so the free space does not show that.
@@ -58,36 +59,36 @@ impl Collector {
 
 impl ImageStore {
     /// Only the first call has an effect. Without one, nothing is collected.
-    pub(crate) fn set_collector(&self, collect: Collect) {
+    pub fn set_collector(&self, collect: Collect) {
         self.inner.limits().collector.collect.get_or_init(|| collect);
     }
 
     /// Collects images if the disk is under pressure, which may wait for a manager. Call this
     /// before and after a pull or load.
-    pub(crate) fn collect_if_needed(&self) {
+    pub fn collect_if_needed(&self) {
         self.inner.limits().collector.run(None);
     }
 
     /// Removes superseded images in the background.
-    pub(crate) fn collect_superseded(&self) {
+    pub fn collect_superseded(&self) {
         let collect = Arc::clone(&self.inner.limits().collector.collect);
         smol::unblock(move || collect.get().into_iter().for_each(|it| it(Trigger::NewImage)))
             .detach();
     }
 
-    pub(crate) fn disk_space(&self) -> Result<DiskSpace> {
+    pub fn disk_space(&self) -> Result<DiskSpace> {
         disk_space(&self.inner.root, self.inner.limits().disk_reserve_bytes)
     }
 
     /// Whether the disk is down to its reserve, or an image has recently not fitted.
-    pub(crate) fn is_out_of_space(&self) -> bool {
+    pub fn is_out_of_space(&self) -> bool {
         let last_refusal = *self.inner.limits().collector.last_refusal.lock();
         last_refusal.is_some_and(|at| at.elapsed() < REFUSAL_EXPIRY)
             || self.disk_space().is_ok_and(|disk| disk.free < disk.reserve)
     }
 
     /// All images, as collection sees them.
-    pub(crate) fn local_images(&self) -> Vec<LocalImage> {
+    pub fn local_images(&self) -> Vec<LocalImage> {
         let state = self.inner.state.lock();
         let images = state.images.iter().map(|(id, image)| {
             let references = state.references(id);

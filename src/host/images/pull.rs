@@ -4,6 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use skep_base::collections::BTreeMap;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::{ImageRecord, LayerRecord};
+use skep_model::image::reference::Reference;
+use skep_model::image::report::PullEvent;
+
 use super::auth::Credentials;
 use super::decode::digest_of;
 use super::documents::Documents;
@@ -15,13 +23,6 @@ use super::record::{Origin, StoredImage};
 use super::registry::Session;
 use super::sources::{PeerCopies, Sources};
 use super::store::{Claim, ImageStore, Inner};
-use crate::base::collections::BTreeMap;
-use crate::model::host_error::ErrorKind;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::{ImageRecord, LayerRecord};
-use crate::model::image::reference::Reference;
-use crate::model::image::report::PullEvent;
 
 /// What to pull, and from where.
 pub struct PullRequest<'a> {

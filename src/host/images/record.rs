@@ -7,14 +7,14 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::{ImageConfig, LayerRecord};
+use skep_os::disk::state_file;
 
 use super::error::{ImageError, Result};
-use crate::base::collections::BTreeMap;
-use crate::host::disk::state_file;
-use crate::model::encoding::wire::Kind;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::{ImageConfig, LayerRecord};
 
 /// `records/<id>`: one image without its names.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,16 +131,16 @@ pub(super) fn read_with_backup<T: Stored>(path: &Path) -> Result<Option<(T, Opti
 
 /// Makes renames and new names in a directory durable.
 pub(super) fn sync_directory(path: &Path) -> Result<()> {
-    crate::host::disk::sync_dir(path).map_err(|e| ImageError::io("sync", path, e))
+    skep_os::disk::sync_dir(path).map_err(|e| ImageError::io("sync", path, e))
 }
 
 #[cfg(test)]
 mod tests {
     use expect_test::expect_file;
+    use skep_base::encoding::wire;
+    use skep_model::image::record::Healthcheck;
 
     use super::*;
-    use crate::model::encoding::wire;
-    use crate::model::image::record::Healthcheck;
 
     fn hex<T: Stored>(value: &T) -> String {
         let bytes = wire::encode(T::KIND, T::VERSION, value, 1 << 20).unwrap();

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use log::{error, warn};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::io_error::ignore_not_found;
+use skep_model::image::digest::Digest;
+use skep_model::image::record::LayerRecord;
 
 use super::decode::digest_of;
 use super::error::Result;
 use super::manifest::{self, Document};
 use super::record::{self, StoredImage, StoredNames};
 use super::store::{Inner, State, not_found};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::io_error::ignore_not_found;
-use crate::model::image::digest::Digest;
-use crate::model::image::record::LayerRecord;
 
 impl Inner {
     /// Reads all records. An image is removed after its names, so a name without a record means
@@ -200,9 +200,12 @@ fn remove_leftover(path: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::image::platform::Platform;
+    use skep_model::image::record::ImageConfig;
+    use skep_model::image::reference::Reference;
+
     use super::*;
-    use crate::host::images::{ImageConfig, ImageStore, Platform, RegistryConfig};
-    use crate::model::image::reference::Reference;
+    use crate::images::{ImageStore, RegistryConfig};
 
     #[test]
     fn drops_names_of_images_this_binary_cannot_run() {
@@ -238,7 +241,7 @@ mod tests {
     fn an_older_record_gets_the_user_from_its_config_blob() {
         let root = std::env::temp_dir().join(format!("skep-reparse-{}", std::process::id()));
         let open = || {
-            ImageStore::open(&root, crate::host::images::host_platform(), RegistryConfig::default())
+            ImageStore::open(&root, crate::images::host_platform(), RegistryConfig::default())
                 .unwrap()
         };
         let blob = br#"{"config":{"user":"nobody"},"rootfs":{}}"#;

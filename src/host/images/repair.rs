@@ -12,15 +12,15 @@ use std::path::Path;
 use log::warn;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use skep_model::image::digest::Digest;
+use skep_model::image::report::PullEvent;
+use skep_os::tree::remove_tree;
+use skep_os::{clock, entropy};
 
 use super::compare::differences;
 use super::error::{ImageError, Result};
 use super::record::{self, Stored, StoredNames, StoredRoots};
 use super::store::{Inner, State};
-use crate::host::os::tree::remove_tree;
-use crate::host::os::{clock, entropy};
-use crate::model::image::digest::Digest;
-use crate::model::image::report::PullEvent;
 
 const DAMAGED_PREFIX: &str = "damaged-";
 

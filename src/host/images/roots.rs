@@ -11,15 +11,15 @@
 use std::sync::Arc;
 
 use log::{error, warn};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
 
 use super::error::Result;
 use super::record::{self, Origin, StoredImage, StoredRoot, StoredRoots};
 use super::store::{Inner, State};
 use super::variants::Variant;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::Reference;
 
 /// An index, or a manifest without an index.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,6 +16,11 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
+use skep_archive::{Kind, header};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
 
 use super::blobs::COPY_BYTES;
 use super::decode::{digest_of, finish};
@@ -26,11 +31,6 @@ use super::record::StoredImage;
 use super::staging::blob_name;
 use super::store::{ImageStore, Inner, Pins, State, not_found};
 use super::variants::Variant;
-use crate::archive::{Kind, header};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::Reference;
 
 const OCI_LAYOUT: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
 const DIRECTORIES: [&str; 2] = ["blobs/", "blobs/sha256/"];

@@ -1,15 +1,16 @@
 //! Tags the images that a node pulls for services, which are pinned as `NAME:TAG@DIGEST`.
 
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
+
 use super::error::Result;
 use super::store::{ImageStore, Inner, State};
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
 
 impl ImageStore {
     /// Gives the image `id` the tag of the pinned `reference`. The tag never moves backwards: it
     /// must be unused, or belong to a pulled image with an earlier creation time. A copy of a loaded
     /// image gets no tag, because only the user decides what such a tag resolves to.
-    pub(crate) fn tag_pulled(&self, reference: &Reference, id: Digest) -> Result<()> {
+    pub fn tag_pulled(&self, reference: &Reference, id: Digest) -> Result<()> {
         let (Some(_), Some(root)) = (reference.tag(), reference.digest()) else { return Ok(()) };
         let tag = reference.clone().without_digest().canonical();
         let mut state = self.inner.state.lock();
@@ -26,7 +27,7 @@ impl ImageStore {
 
     /// Moves the tag of the pinned `reference` to its image, also backwards. A node that lacks the
     /// image drops the tag. The tag of a loaded image stays.
-    pub(crate) fn follow_pin(&self, reference: &Reference) -> Result<()> {
+    pub fn follow_pin(&self, reference: &Reference) -> Result<()> {
         let (Some(_), Some(root)) = (reference.tag(), reference.digest()) else { return Ok(()) };
         let tag = reference.clone().without_digest().canonical();
         let mut state = self.inner.state.lock();

@@ -11,12 +11,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use log::debug;
+use skep_base::error_chain;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
 
 use super::error::{ImageError, Result};
 use super::registry::{RegistryConfig, Session};
-use crate::base::error_chain;
-use crate::model::host_error::ErrorKind;
-use crate::model::image::digest::Digest;
 
 /// Retries of the peers before the registry is tried, once a peer has sent data in this pull.
 const RETRIES_BEFORE_REGISTRY: u32 = 3;

@@ -3,14 +3,15 @@
 
 use std::io::Read;
 
+use skep_archive::{Kind, TarStream, decompress};
+use skep_base::collections::BTreeMap;
+use skep_model::image::digest::Digest;
+
 use super::blobs::{self, BlobWriter, Staged};
 use super::error::{ImageError, Result, read_failed};
 use super::manifest::Descriptor;
 use super::store::Inner;
 use super::unpack::PATH_BYTES_MAX;
-use crate::archive::{Kind, TarStream, decompress};
-use crate::base::collections::BTreeMap;
-use crate::model::image::digest::Digest;
 
 /// Maximum links followed to resolve an archive file; `docker save` uses one.
 const LINKS_MAX: usize = 8;

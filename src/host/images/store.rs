@@ -10,6 +10,15 @@ use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Instant;
 
 use log::warn;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::sync::Mutex;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::{ImageRecord, LayerRecord};
+use skep_model::image::reference::Reference;
+use skep_os::entropy;
+use skep_os::failpoint::{self, Point};
+use skep_os::tree::remove_tree;
 
 use super::active_pulls::ActivePulls;
 use super::auth::CredentialCache;
@@ -23,15 +32,6 @@ use super::recover::quarantine;
 use super::registry::RegistryConfig;
 use super::roots::Roots;
 use super::unresponsive::Unresponsive;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::sync::Mutex;
-use crate::host::os::entropy;
-use crate::host::os::failpoint::{self, Point};
-use crate::host::os::tree::remove_tree;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::record::{ImageRecord, LayerRecord};
-use crate::model::image::reference::Reference;
 
 /// The images of one data root. Clones share it.
 #[derive(Clone)]
@@ -237,7 +237,7 @@ impl ImageStore {
     pub fn tag(&self, name: &str, reference: &Reference) -> Result<()> {
         if reference.digest().is_some() {
             return Err(ImageError::Reference(
-                crate::model::image::reference::ReferenceError::Format,
+                skep_model::image::reference::ReferenceError::Format,
             ));
         }
         let name_to_add = reference.clone().with_default_tag().canonical();

@@ -3,20 +3,21 @@
 //! A deploy prefers the newest image under a tag. It takes this time as the image's date, so that a
 //! tag on an older image rolls a service back.
 
+use skep_model::image::reference::Reference;
+
 use super::error::Result;
 use super::record::{self, StoredTagTimes};
 use super::store::{ImageStore, State};
-use crate::model::image::reference::Reference;
 
 const FILE: &str = "tag-times";
 
 impl ImageStore {
     /// In Unix seconds. `None` if a pull or a load has set the tag.
-    pub(crate) fn tag_time(&self, tag: &Reference) -> Option<i64> {
+    pub fn tag_time(&self, tag: &Reference) -> Option<i64> {
         self.tag_times(&self.inner.state.lock()).0.get(&tag.canonical()).map(|it| it.1)
     }
 
-    pub(crate) fn set_tag_time(&self, tag: &Reference, time: i64) -> Result<()> {
+    pub fn set_tag_time(&self, tag: &Reference, time: i64) -> Result<()> {
         let (state, tag) = (self.inner.state.lock(), tag.canonical());
         let mut times = self.tag_times(&state);
         times.0.extend(state.names.get(&tag).map(|id| (tag, (*id, time))));

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::sync::{Condvar, PoisonError};
 
-use crate::base::sync::Mutex;
+use skep_base::sync::Mutex;
 
 /// The state of a download.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -18,17 +18,17 @@ use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, major, makedev, minor, mkdirat, mknodat};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat, write};
 use rustix::fs::{XattrFlags, setxattr};
+use skep_archive::metadata::{Fidelity, Metadata, remove_xattrs, set_mtime};
+use skep_archive::{Entry, Kind, TarStream, decompress, descriptor_path, is_acl};
+use skep_base::collections::BTreeMap;
+use skep_model::image::digest::Digest;
+use skep_os::tree::remove_tree;
 
 use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
 use super::writeback::{EarlySync, Writeback};
-use crate::archive::metadata::{Fidelity, Metadata, remove_xattrs, set_mtime};
-use crate::archive::{Entry, Kind, TarStream, decompress, descriptor_path, is_acl};
-use crate::base::collections::BTreeMap;
-use crate::host::os::tree::remove_tree;
-use crate::model::image::digest::Digest;
 
 /// Maximum length of an entry's path.
 pub(super) const PATH_BYTES_MAX: usize = 4095;

@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use skep_base::error_chain;
+use skep_base::sync::Mutex;
+
 use super::error::{ImageError, Result};
-use crate::base::error_chain;
-use crate::base::sync::Mutex;
 
 /// A lookup that fails sooner is cheap to repeat.
 const SLOW: Duration = Duration::from_secs(1);

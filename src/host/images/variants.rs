@@ -4,11 +4,11 @@
 //! variants whose blobs are not stored.
 
 use log::warn;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
 
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::store::Inner;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
 
 /// Maximum variants of one index. `load` refuses more, and the store ignores the rest.
 pub(super) const VARIANTS_MAX: usize = 256;

@@ -18,11 +18,11 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skep_os::disk::lock;
+use skep_os::process;
 
-use crate::host::disk::lock;
-use crate::host::install::start::{self, StartError};
-use crate::host::install::systemd::{self, SystemdError};
-use crate::host::os::process;
+use crate::install::start::{self, StartError};
+use crate::install::systemd::{self, SystemdError};
 
 /// Grace period before SIGKILL, which the daemon is designed to tolerate. A normal shutdown takes
 /// under 5 s.
@@ -179,7 +179,7 @@ pub fn is_packaged(program: &Path) -> bool {
 
 /// The version of the Debian package that contains `program`. If dpkg has not completed the
 /// installation, its status follows.
-pub(crate) fn package_version(program: &Path) -> Option<String> {
+pub fn package_version(program: &Path) -> Option<String> {
     let query = ["--show", "--showformat=${Version} ${db:Status-Status}", "skep"];
     let output = is_packaged(program).then(|| Command::new("dpkg-query").args(query).output())?;
     Some(String::from_utf8_lossy(&output.ok()?.stdout).trim_end_matches(" installed").to_owned())

@@ -24,18 +24,18 @@ pub(crate) const VARIABLES: [&str; 8] = [
 ];
 
 /// Reports that the daemon is ready.
-pub(crate) fn ready() {
+pub fn ready() {
     notify("READY=1\n");
 }
 
 /// Reports that the daemon is shutting down.
-pub(crate) fn stopping() {
+pub fn stopping() {
     notify("STOPPING=1\n");
 }
 
 /// Sends a watchdog keep-alive every half timeout, to show that the polling thread is responsive.
 /// Never returns. If the watchdog is disabled, it never wakes the thread.
-pub(crate) async fn run_watchdog<T>() -> T {
+pub async fn run_watchdog<T>() -> T {
     let variable = |name| std::env::var(name).ok();
     let configured =
         watchdog_timeout(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());

@@ -10,12 +10,13 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
+use skep_model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, PACKAGE_SUFFIX};
+use skep_model::image::digest::Digest;
+use skep_os::child;
+use skep_os::tree::remove_tree;
+
 use super::start;
-use crate::host::images::decode::HashingReader;
-use crate::host::os::child;
-use crate::host::os::tree::remove_tree;
-use crate::model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, PACKAGE_SUFFIX};
-use crate::model::image::digest::Digest;
+use crate::images::decode::HashingReader;
 
 /// The staging directory in the data root, and the log in the exec root.
 pub(super) const DIR: &str = "upgrade";
@@ -35,26 +36,26 @@ const DPKG_ATTEMPTS_MAX: u32 = 60;
 
 /// The staging area of one daemon.
 #[derive(Debug)]
-pub(crate) struct Staging<'a> {
+pub struct Staging<'a> {
     /// The installed binary.
-    pub(crate) program: &'a Path,
-    pub(crate) socket: &'a Path,
-    pub(crate) data_root: &'a Path,
-    pub(crate) exec_root: &'a Path,
+    pub program: &'a Path,
+    pub socket: &'a Path,
+    pub data_root: &'a Path,
+    pub exec_root: &'a Path,
 }
 
 /// A release file as a manager announces it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReleaseFile<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) digest: Digest,
+pub struct ReleaseFile<'a> {
+    pub name: &'a str,
+    pub digest: Digest,
     /// The digest of the binary in the file.
-    pub(crate) binary: Digest,
+    pub binary: Digest,
 }
 
 impl Staging<'_> {
     /// The errors of the last installation, or `None` while the staging area is in use.
-    pub(crate) fn last_error(&self) -> Option<String> {
+    pub fn last_error(&self) -> Option<String> {
         let path = self.exec_root.join(LOG);
         let Ok(log) = File::open(&path) else { return Some(String::new()) };
         log.try_lock_shared().ok()?;
@@ -63,7 +64,7 @@ impl Staging<'_> {
     }
 
     /// Stores a release file, and checks that its binary could replace the installed one.
-    pub(crate) fn stage(&self, file: ReleaseFile<'_>, body: &mut dyn Read) -> Result<(), String> {
+    pub fn stage(&self, file: ReleaseFile<'_>, body: &mut dyn Read) -> Result<(), String> {
         let _lock = self.lock()?;
         self.remove()?;
         let staged = self.unpack(file, body).and_then(|()| {
@@ -74,7 +75,7 @@ impl Staging<'_> {
     }
 
     /// Starts to install the staged binary. A manager with autolock needs its `unlock_key`.
-    pub(crate) fn start(&self, binary: Digest, unlock_key: &str) -> Result<(), String> {
+    pub fn start(&self, binary: Digest, unlock_key: &str) -> Result<(), String> {
         let log = self.lock()?;
         verify(&self.data_root.join(DIR).join(BINARY), binary)?;
         let spawn = || {
@@ -90,7 +91,7 @@ impl Staging<'_> {
     }
 
     /// Removes the staged release, unless it is being installed.
-    pub(crate) fn discard(&self) -> Result<(), String> {
+    pub fn discard(&self) -> Result<(), String> {
         let _lock = self.lock()?;
         self.remove()
     }
@@ -197,7 +198,7 @@ fn to_result(output: &std::process::Output) -> Result<(), String> {
     }
 }
 
-pub(crate) fn digest_of_file(path: &Path) -> Result<Digest, String> {
+pub fn digest_of_file(path: &Path) -> Result<Digest, String> {
     let digest = File::open(path).map(HashingReader::new).and_then(|mut reader| {
         io::copy(&mut reader, &mut io::sink())?;
         Ok(reader.finish().0)

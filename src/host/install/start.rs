@@ -19,18 +19,18 @@ use nix::fcntl::OFlag;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::SigSet;
 use nix::sys::stat::Mode;
+use skep_model::engine::restore::PASSPHRASE_VARIABLE;
+use skep_os::entropy;
 
-use crate::host::install::notify;
-use crate::host::install::systemd::{self, SystemdError};
-use crate::host::net::{DATA_ROOT_DEFAULT, Names};
-use crate::host::os::entropy;
-use crate::model::engine::restore::PASSPHRASE_VARIABLE;
+use crate::install::notify;
+use crate::install::systemd::{self, SystemdError};
+use crate::net::{DATA_ROOT_DEFAULT, Names};
 
 /// The daemon's own default.
 const EXEC_ROOT_DEFAULT: &str = "/run/skep";
 
 /// A detached daemon's log, below the exec root.
-pub(in crate::host) const LOG: &str = "daemon.log";
+pub(crate) const LOG: &str = "daemon.log";
 
 /// Startup timeout. Replaying the log from an SD card can be slow.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -116,17 +116,13 @@ pub fn start_daemon(options: &DaemonOptions, data_root: &Path) -> Result<(), Sta
 }
 
 /// Starts the daemon in a session of its own and waits until it is ready.
-pub(crate) fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
+pub fn start_detached(options: &DaemonOptions) -> Result<(), StartError> {
     let exec_root = options.exec_root.as_deref().unwrap_or(Path::new(EXEC_ROOT_DEFAULT));
     detach(&options.exe, &command(options)[1..], exec_root)
 }
 
 /// Starts the program with these arguments in a session of its own and waits until it is ready.
-pub(in crate::host) fn detach(
-    exe: &Path,
-    args: &[String],
-    exec_root: &Path,
-) -> Result<(), StartError> {
+pub(crate) fn detach(exe: &Path, args: &[String], exec_root: &Path) -> Result<(), StartError> {
     let failed = |operation, path: &Path| {
         let path = path.to_owned();
         move |source| StartError::File { operation, path, source }
@@ -289,7 +285,7 @@ fn command(options: &DaemonOptions) -> Vec<String> {
 }
 
 /// The unit name: `skep` for the default or configured data root (`None`), otherwise `skep-TAG`.
-pub(in crate::host) fn unit_name(data_root: Option<&Path>) -> String {
+pub(crate) fn unit_name(data_root: Option<&Path>) -> String {
     match data_root {
         Some(root) if root != Path::new(DATA_ROOT_DEFAULT) => {
             format!("skep-{}", Names::new(root).tag)

@@ -6,10 +6,11 @@
 use std::fs;
 use std::path::Path;
 
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::runtime::volume::has_options;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::encoding::wire::{Frame, Kind};
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::wire::{Frame, Kind};
+use skep_os::disk::state_file::{self, StateFileError};
+
+use crate::runtime::volume::has_options;
 
 const FILE: &str = "feature-level";
 
@@ -33,7 +34,7 @@ pub fn required(data_root: &Path) -> u32 {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub(crate) fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
+pub fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
     if level <= log_level(log_dir) {
         return Ok(());
     }

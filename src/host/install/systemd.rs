@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::base::io_error::ignore_not_found;
+use skep_base::io_error::ignore_not_found;
 
 /// The daemon's unit, with the path of an installed binary in it.
 const UNIT: &str = include_str!("../../../systemd/skep.service");
@@ -64,7 +64,7 @@ pub enum SystemdError {
 
 /// Whether systemd is process 1.
 #[must_use]
-pub(crate) fn is_booted() -> bool {
+pub fn is_booted() -> bool {
     Path::new(BOOTED_DIR).is_dir()
 }
 
@@ -121,7 +121,7 @@ fn service_from_cgroups(cgroups: &str) -> Option<String> {
 ///
 /// # Errors
 /// If a unit cannot be written or systemd cannot reload.
-pub(crate) fn update_units(data_root: &Path) -> Result<(), SystemdError> {
+pub fn update_units(data_root: &Path) -> Result<(), SystemdError> {
     let Some(unit) = unit_of(std::process::id()) else { return Ok(()) };
     let mut changed = false;
     for name in [unit.as_str(), TASKS_NAME] {
@@ -144,7 +144,7 @@ pub(crate) fn update_units(data_root: &Path) -> Result<(), SystemdError> {
 /// Makes a shutdown stop this daemon and its containers before it unmounts `point`. systemd orders
 /// nothing against a mount with `nofail`. A transient unit does that, because a dependency in the
 /// daemon's own unit would also delay its start while the disk is missing.
-pub(crate) fn stop_before_unmounting(point: &Path) -> Result<(), SystemdError> {
+pub fn stop_before_unmounting(point: &Path) -> Result<(), SystemdError> {
     let Some(daemon) = unit_of(std::process::id()).filter(|_| is_booted()) else { return Ok(()) };
     let path = point.to_string_lossy();
     let checksum = crc32fast::hash(format!("{daemon} {path}").as_bytes());

@@ -8,20 +8,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
+use skep_base::io_error;
+use skep_base::io_error::if_exists;
+use skep_os::disk::lock;
+use skep_os::mount_table;
+use skep_os::tree::remove_tree;
 
-use crate::base::io_error;
-use crate::base::io_error::if_exists;
-use crate::host::disk::lock;
-use crate::host::install::installed::{self, InstalledError, RunningDaemon};
-use crate::host::install::staging;
-use crate::host::install::start;
-use crate::host::install::systemd;
-use crate::host::install::systemd::SystemdError;
-use crate::host::install::upgrade::leftovers;
-use crate::host::net::{Net, NetConfig};
-use crate::host::os::cgroup_home;
-use crate::host::os::mount_table;
-use crate::host::os::tree::remove_tree;
+use crate::cgroup_home;
+use crate::install::installed::{self, InstalledError, RunningDaemon};
+use crate::install::staging;
+use crate::install::start;
+use crate::install::systemd;
+use crate::install::systemd::SystemdError;
+use crate::install::upgrade::leftovers;
+use crate::net::{Net, NetConfig};
 
 /// Marks a directory as a data root. Removed last, so that a failed uninstall can be retried.
 const LOCK: &str = "lock";

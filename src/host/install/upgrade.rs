@@ -14,13 +14,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::io_error::ignore_not_found;
+use skep_model::engine::upgrade;
+use skep_os::child::{self, ChildError};
 
-use crate::base::io_error::ignore_not_found;
-use crate::host::install::installed::{InstalledError, RunningDaemon};
-use crate::host::install::systemd;
-use crate::host::os::child::{self, ChildError};
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::engine::upgrade;
+use crate::install::installed::{InstalledError, RunningDaemon};
+use crate::install::systemd;
 
 /// Tells the unit, which hardcodes this path, that an upgrade is in progress. Does not survive a
 /// reboot. The upgrading process holds a lock on it.
@@ -169,7 +169,7 @@ pub fn upgrade(
 
 /// Called once the daemon is ready. Removes the old binary left by a killed upgrade, which the next
 /// boot would otherwise restore.
-pub(crate) fn clean_up_interrupted() {
+pub fn clean_up_interrupted() {
     let Ok(program) = std::env::current_exe() else { return };
     let old = with_suffix(&program, OLD_SUFFIX);
     let is_in_progress =
@@ -255,7 +255,7 @@ fn block_termination_signals() -> Result<(), UpgradeError> {
 }
 
 /// The files that an interrupted upgrade may leave next to a binary.
-pub(in crate::host) fn leftovers(program: &Path) -> [PathBuf; 2] {
+pub(crate) fn leftovers(program: &Path) -> [PathBuf; 2] {
     [NEW_SUFFIX, OLD_SUFFIX].map(|suffix| with_suffix(program, suffix))
 }
 
@@ -288,7 +288,7 @@ fn rename_durably(from: &Path, to: &Path) -> Result<(), UpgradeError> {
 }
 
 fn sync_parent_dir(file: &Path) -> io::Result<()> {
-    crate::host::disk::sync_dir(file.parent().unwrap_or(Path::new("/")))
+    skep_os::disk::sync_dir(file.parent().unwrap_or(Path::new("/")))
 }
 
 fn remove(path: &Path) -> Result<(), UpgradeError> {

@@ -10,10 +10,10 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket,
     sockopt,
 };
+use skep_base::collections::BTreeMap;
+use skep_model::error_code::{CodedError, ErrorCode};
 
-use crate::base::collections::BTreeMap;
-use crate::host::netlink::is_floating_label;
-use crate::model::error_code::{CodedError, ErrorCode};
+use crate::netlink::is_floating_label;
 
 /// Default port for node-to-node traffic.
 const PORT_DEFAULT: u16 = 2377;
@@ -216,7 +216,7 @@ fn parse(text: &str, default_port: u16) -> Option<SocketAddr> {
 
 /// This host's addresses by interface name.
 #[must_use]
-pub(crate) fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
+pub fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
     let mut by_interface: BTreeMap<String, Vec<IpAddr>> = BTreeMap::new();
     for (interface, ip) in interface_entries() {
         // Skip IPv6 addresses that need a scope id.
@@ -228,14 +228,14 @@ pub(crate) fn interface_addresses() -> BTreeMap<String, Vec<IpAddr>> {
 
 /// This host's addresses, including link-local ones, each with the name of its interface.
 #[must_use]
-pub(crate) fn all_addresses() -> Vec<(String, IpAddr)> {
+pub fn all_addresses() -> Vec<(String, IpAddr)> {
     interface_entries().filter_map(|(interface, ip)| Some((interface, ip?))).collect()
 }
 
 /// Whether the interface exists and has a carrier. The kernel clears `IFF_RUNNING` up to a second
 /// late, and sets `IFF_LOWER_UP` before a Wi-Fi link has authenticated.
 #[must_use]
-pub(crate) fn has_carrier(interface: &str) -> bool {
+pub fn has_carrier(interface: &str) -> bool {
     let up = InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_LOWER_UP;
     own_addresses().any(|entry| entry.interface_name == interface && entry.flags.contains(up))
 }
@@ -252,7 +252,7 @@ fn interface_entries() -> impl Iterator<Item = (String, Option<IpAddr>)> {
 
 /// Whether an address is one of this machine's interfaces.
 #[must_use]
-pub(crate) fn is_local(ip: IpAddr) -> bool {
+pub fn is_local(ip: IpAddr) -> bool {
     own_addresses().any(|entry| {
         let Some(address) = entry.address else { return false };
         match ip {
@@ -264,14 +264,14 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
 
 /// The advertise address of a host that started without a network, once it can be determined.
 #[must_use]
-pub(crate) fn detect_advertise_ip() -> Option<IpAddr> {
+pub fn detect_advertise_ip() -> Option<IpAddr> {
     choose_unambiguous(&advertise_candidates()).unwrap_or_else(|_several| default_route_ip())
 }
 
 /// The source address for the first routable of `hosts`, or else for outbound traffic. `None` while
 /// there is only loopback.
 #[must_use]
-pub(crate) fn source_ip_for(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
+pub fn source_ip_for(hosts: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
     let is_usable = |ip: &IpAddr| match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_link_local(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),

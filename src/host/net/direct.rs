@@ -27,11 +27,12 @@
 
 use std::fmt::Write as _;
 
+use skep_base::collections::BTreeSet;
+use skep_model::protocol::route::{DirectRoutes, DirectState, RouteTable};
+
 use super::table::is_task_route;
 use super::{Names, Net, NetError, Result, TableState, TaskAddress, TaskNet};
-use crate::base::collections::BTreeSet;
-use crate::host::netlink::{Socket, conntrack};
-use crate::model::protocol::route::{DirectRoutes, DirectState, RouteTable};
+use crate::netlink::{Socket, conntrack};
 
 /// The conntrack marks of direct flows.
 const TCP_FLOW: u32 = 0x5301;
@@ -46,7 +47,7 @@ const REVERSE: &str = "ip daddr . udp dport . ip saddr . udp sport";
 
 impl Net {
     /// Makes the direct path follow the proxy's table.
-    pub(crate) fn set_direct_routes(&self, table: &RouteTable) -> Result<()> {
+    pub fn set_direct_routes(&self, table: &RouteTable) -> Result<()> {
         let mut state = self.table.lock();
         state.direct = Some(state.direct.take().unwrap_or_default().next(table));
         self.apply_direct_routes(&mut state)
@@ -69,7 +70,7 @@ impl Net {
     }
 
     /// The numbers of open TCP connections and of UDP flows on the direct path.
-    pub(crate) fn count_direct_flows() -> Result<(u64, u64)> {
+    pub fn count_direct_flows() -> Result<(u64, u64)> {
         // The entries of a removed task stay until they expire.
         let routes = Socket::open().and_then(|mut it| it.routes()).map_err(NetError::Host)?;
         let tasks: BTreeSet<_> =

@@ -4,12 +4,13 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
+use skep_base::id::TaskId;
+
 use super::netns::NetnsError;
 use super::nft::NftError;
 use super::program::ProgramError;
 use super::sysctl::SysctlError;
-use crate::base::id::TaskId;
-use crate::host::netlink::NetlinkError;
+use crate::netlink::NetlinkError;
 
 /// A task networking error.
 #[derive(Debug, thiserror::Error)]

@@ -4,16 +4,16 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
 
 /// Docker's fallback name servers, used if a task can reach none of the host's.
-pub(crate) const NAMESERVERS_DEFAULT: [Ipv4Addr; 2] =
+pub const NAMESERVERS_DEFAULT: [Ipv4Addr; 2] =
     [Ipv4Addr::new(8, 8, 8, 8), Ipv4Addr::new(8, 8, 4, 4)];
 
 /// The systemd-resolved file that lists the upstream servers. The host's `/etc/resolv.conf` then
 /// lists only a loopback address (resolved.conf(5)).
-pub(crate) const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
+pub const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
 /// A service's DNS configuration. Empty fields are inherited from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DnsConfig {
+pub struct DnsConfig {
     /// Servers, in order.
     pub nameservers: Vec<IpAddr>,
     /// Search domains. A single `.` means none.
@@ -25,11 +25,7 @@ pub(crate) struct DnsConfig {
 /// Renders `/etc/hosts`: Docker's standard entries, the service's extra hosts in order, then the
 /// task's hostname and its first label for each of its addresses.
 #[must_use]
-pub(crate) fn render_hosts(
-    hostname: &str,
-    addresses: &[Ipv4Addr],
-    extra: &[(String, IpAddr)],
-) -> String {
+pub fn render_hosts(hostname: &str, addresses: &[Ipv4Addr], extra: &[(String, IpAddr)]) -> String {
     let mut text = String::from(
         "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
          ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n",
@@ -47,7 +43,7 @@ pub(crate) fn render_hosts(
 /// Whether the host's file names only loopback servers, so that [`RESOLVED_FILE`] should be read
 /// in its place.
 #[must_use]
-pub(crate) fn only_loopback_servers(host: &str) -> bool {
+pub fn only_loopback_servers(host: &str) -> bool {
     let mut servers = values(host, "nameserver").peekable();
     servers.peek().is_some()
         && servers.all(|server| server.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
@@ -57,7 +53,7 @@ pub(crate) fn only_loopback_servers(host: &str) -> bool {
 /// that a task cannot reach (loopback and IPv6) are dropped. If none remain, uses
 /// [`NAMESERVERS_DEFAULT`].
 #[must_use]
-pub(crate) fn render_resolv_conf(host: &str, config: &DnsConfig) -> String {
+pub fn render_resolv_conf(host: &str, config: &DnsConfig) -> String {
     let mut servers: Vec<IpAddr> = config.nameservers.clone();
     if servers.is_empty() {
         servers = values(host, "nameserver").filter_map(|s| s.parse().ok()).collect();
@@ -95,7 +91,7 @@ pub(crate) fn render_resolv_conf(host: &str, config: &DnsConfig) -> String {
 }
 
 /// The values of all lines that start with `keyword`.
-pub(crate) fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
+pub fn values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines().flat_map(move |line| {
         let mut fields = line.split_whitespace();
         let matches = fields.next() == Some(keyword);

@@ -14,10 +14,11 @@
 use std::fs;
 use std::path::PathBuf;
 
+use skep_base::io_error::ignore_not_found;
+use skep_os::docker;
+
 use super::{Net, NetError, Result, sysctl};
-use crate::base::io_error::ignore_not_found;
-use crate::host::netlink::Socket;
-use crate::host::os::docker;
+use crate::netlink::Socket;
 
 const IP_FORWARD_SYSCTL: &str = "ipv4/ip_forward";
 

@@ -4,12 +4,13 @@
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_base::sync::Mutex;
+use skep_model::network::{Subnet, WIDE_PREFIX_MAX};
+use skep_model::node::ROUTES_MAX;
+
 use super::files::{RESOLVED_FILE, values};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result};
-use crate::base::sync::Mutex;
-use crate::host::netlink::{RouteKind, Socket};
-use crate::model::network::{Subnet, WIDE_PREFIX_MAX};
-use crate::model::node::ROUTES_MAX;
+use crate::netlink::{RouteKind, Socket};
 
 /// Shorter prefixes are effectively default routes, such as a VPN's route for half the address
 /// space.

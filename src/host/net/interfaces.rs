@@ -10,8 +10,9 @@
 
 use std::net::Ipv4Addr;
 
+use skep_model::network::Connectivity;
+
 use super::{TaskAddress, TaskNet};
-use crate::model::network::Connectivity;
 
 /// The name of a task's interface with this index.
 pub(super) fn name(index: usize) -> String {
@@ -95,8 +96,9 @@ table ip skep_gateway {{
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+
     use super::*;
-    use crate::base::id::TaskId;
 
     #[test]
     fn first_network_with_outbound_access_replaces_the_ingress_address() {

@@ -11,21 +11,22 @@
 //! address, which the node drops. Pings are not spared, because a member's ping may have the same ID
 //! as one of the owner.
 
+use skep_base::id::TaskId;
+use skep_model::network::Subnet;
+
 use super::nft::Nft;
 use super::{Net, NetError, Result, TaskNet, interfaces, sysctl};
-use crate::base::id::TaskId;
-use crate::host::netlink::Socket;
-use crate::model::network::Subnet;
+use crate::netlink::Socket;
 
 /// Marks the queries that the proxy sends from the namespace. The cgroup rule does not match a
 /// socket whose cgroup is closer to the root than the owner's.
-pub(crate) const RESOLVER_MARK: u32 = 53;
+pub const RESOLVER_MARK: u32 = 53;
 
 impl Net {
     /// Removes the interfaces and routing rules that the previous owner has left, on which a VPN
     /// client would fail, and sets the kill switch. `cgroup` is the owner's path below
     /// `/sys/fs/cgroup` with its depth in the hierarchy, or `None` for no kill switch.
-    pub(crate) fn reset_shared(
+    pub fn reset_shared(
         &self,
         net: &TaskNet,
         cgroup: Option<(&str, usize)>,
@@ -46,7 +47,7 @@ impl Net {
     }
 
     /// Sets a validated sysctl, named without `net.`, in the task's namespace.
-    pub(crate) fn set_sysctl(&self, task: TaskId, name: &str, value: &str) -> Result<()> {
+    pub fn set_sysctl(&self, task: TaskId, name: &str, value: &str) -> Result<()> {
         self.in_namespace(task, &|| {
             sysctl::set(&name.replace('.', "/"), value).map_err(NetError::Sysctl)
         })

@@ -9,11 +9,12 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use skep_base::id::TaskId;
+use skep_model::network::Subnet;
+
 use super::listeners::parse_address;
 use super::{Net, NetError, Result, netns, on_helper_thread};
-use crate::base::id::TaskId;
-use crate::host::netlink::Socket;
-use crate::model::network::Subnet;
+use crate::netlink::Socket;
 
 /// The network is removed anyway after this long without progress, and after this long in total.
 const STALL_MAX: Duration = Duration::from_secs(10);

@@ -5,17 +5,17 @@ use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
-use crate::model::service::Protocol;
+use skep_model::service::Protocol;
 
 /// A listening TCP socket or an unconnected UDP socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ListeningSocket {
-    pub(crate) address: IpAddr,
-    pub(crate) inode: u64,
+pub struct ListeningSocket {
+    pub address: IpAddr,
+    pub inode: u64,
 }
 
 /// The sockets that listen on `port` in this network namespace.
-pub(crate) fn listening_sockets(port: u16, protocol: Protocol) -> Vec<ListeningSocket> {
+pub fn listening_sockets(port: u16, protocol: Protocol) -> Vec<ListeningSocket> {
     // The states are `TCP_LISTEN`, and `TCP_CLOSE` for an unconnected UDP socket.
     let (tables, state) = match protocol {
         Protocol::Tcp => (["tcp", "tcp6"], "0A"),
@@ -54,7 +54,7 @@ pub(super) fn parse_address(text: &str) -> Option<IpAddr> {
 
 impl ListeningSocket {
     /// Describes a process that has the socket open, as in `nginx (pid 4711)`.
-    pub(crate) fn program(self) -> Option<String> {
+    pub fn program(self) -> Option<String> {
         let target = format!("socket:[{}]", self.inode);
         fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
             let pid: u32 = process.file_name().to_str()?.parse().ok()?;

@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use skep_base::id::TaskId;
+
 use super::{MTU_MAX, Net, NetError, Result, netns, on_helper_thread};
-use crate::base::id::TaskId;
-use crate::host::netlink::{Link, NetlinkError, Socket};
+use crate::netlink::{Link, NetlinkError, Socket};
 
 /// The smallest MTU among the interfaces that have a default route, at most [`MTU_MAX`].
 pub(super) fn uplink_mtu(host: &mut Socket) -> std::result::Result<Option<u32>, NetlinkError> {
@@ -21,7 +22,7 @@ impl Net {
     ///
     /// # Errors
     /// Returns the first failure, but still updates the other tasks.
-    pub(crate) fn update_mtu(&self) -> Result<()> {
+    pub fn update_mtu(&self) -> Result<()> {
         let mut host = Socket::open().map_err(NetError::Host)?;
         let Some(mtu) = uplink_mtu(&mut host).map_err(NetError::Host)? else { return Ok(()) };
         self.mtu.store(mtu, Ordering::Relaxed);

@@ -6,9 +6,10 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use crate::base::id::TaskId;
-use crate::host::netlink::Mac;
-use crate::model::network::Connectivity;
+use skep_base::id::TaskId;
+use skep_model::network::Connectivity;
+
+use crate::netlink::Mac;
 
 /// The default data root. Its table name has no tag.
 pub(crate) const DATA_ROOT_DEFAULT: &str = "/var/lib/skep";

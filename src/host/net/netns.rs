@@ -12,10 +12,9 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{FsType, fstatfs};
-
-use crate::base::io_error::if_exists;
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
+use skep_base::io_error::if_exists;
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
 
 /// File system type of a namespace's file (`linux/magic.h` `NSFS_MAGIC`).
 const NSFS_MAGIC: FsType = FsType(0x6e73_6673);
@@ -44,7 +43,7 @@ fn failed(operation: &'static str, path: &Path, source: impl Into<io::Error>) ->
 
 /// Moves the calling thread into the namespace pinned at `path`, creating and pinning it if
 /// necessary. Call only from a short-lived thread.
-pub(crate) fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
+pub fn enter_or_create(path: &Path) -> Result<File, NetnsError> {
     if let Some(file) = enter(path)? {
         return Ok(file);
     }
@@ -62,7 +61,7 @@ pub(super) fn enter(path: &Path) -> Result<Option<File>, NetnsError> {
 
 /// Removes the pin. Returns false if there was none. The namespace is destroyed when its last
 /// process exits.
-pub(crate) fn unpin(path: &Path) -> Result<bool, NetnsError> {
+pub fn unpin(path: &Path) -> Result<bool, NetnsError> {
     for _ in 0..PIN_MOUNTS_MAX {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}

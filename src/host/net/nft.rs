@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use skep_os::child::{self, ChildError};
+
 use super::program;
-use crate::host::os::child::{self, ChildError};
 
 /// Timeout for one transaction, which blocks other table changes. The first one loads kernel
 /// modules, which is slow on small boards.

@@ -14,10 +14,11 @@
 
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeSet;
+use skep_model::network::Connectivity;
+use skep_model::service::{Port, Protocol};
+
 use super::{Net, NetError, Result, TaskAddress, TaskNet};
-use crate::base::collections::BTreeSet;
-use crate::model::network::Connectivity;
-use crate::model::service::{Port, Protocol};
 
 /// How long an idle UDP client is remembered; longer than the proxy keeps its session.
 const CLIENT_TIMEOUT_S: u32 = 120;
@@ -28,7 +29,7 @@ impl Net {
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
-    pub(crate) fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
+    pub fn redirect_ports(&self, task: &TaskNet, ports: &[Port]) -> Result<()> {
         let ports: Vec<_> = ports.iter().map(|port| (port.protocol, port.target)).collect();
         let Some(table) = render(task, &ports, self.names.gateway) else { return Ok(()) };
         self.in_namespace(task.task, &|| {

@@ -12,15 +12,15 @@ use std::{io, thread};
 
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, unshare};
+use skep_base::id::TaskId;
+use skep_model::network::{Connectivity, Subnet};
+use skep_model::service::Protocol;
 
 use super::nft::Nft;
 use super::{
     MTU_MAX, Names, NetError, NetState, NftError, Result, TaskAddress, TaskNet, ports, render,
 };
-use crate::base::id::TaskId;
-use crate::host::netlink::{Socket, VethPair};
-use crate::model::network::{Connectivity, Subnet};
-use crate::model::service::Protocol;
+use crate::netlink::{Socket, VethPair};
 
 /// The probe results.
 #[derive(Debug)]

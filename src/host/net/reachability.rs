@@ -5,10 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use async_io::{Async, Timer};
+use skep_os::entropy;
 use smol::future::or;
 
 use super::files::{RESOLVED_FILE, only_loopback_servers, values};
-use crate::host::os::entropy;
 
 /// How long a probe waits for a response. TCP sends its SYN three times within it.
 const TIMEOUT: Duration = Duration::from_millis(3_500);
@@ -29,7 +29,7 @@ async fn time_out<T>() -> io::Result<T> {
 }
 
 /// Opens a TCP connection and closes it.
-pub(crate) async fn connect(address: SocketAddr) -> io::Result<()> {
+pub async fn connect(address: SocketAddr) -> io::Result<()> {
     or(async { Async::<TcpStream>::connect(address).await.map(drop) }, time_out()).await
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn exchange<T>(
 }
 
 /// The node's name servers. Behind systemd-resolved, also the servers that it forwards to.
-pub(crate) fn name_servers() -> Vec<IpAddr> {
+pub fn name_servers() -> Vec<IpAddr> {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let host = read("/etc/resolv.conf");
     let upstream = if only_loopback_servers(&host) { read(RESOLVED_FILE) } else { String::new() };
@@ -79,7 +79,7 @@ pub(crate) fn name_servers() -> Vec<IpAddr> {
 }
 
 /// Sends a query to a name server. Fails unless it returns an address or "no such name".
-pub(crate) async fn query(server: SocketAddr) -> io::Result<()> {
+pub async fn query(server: SocketAddr) -> io::Result<()> {
     let id: [u8; 2] = entropy::bytes()?;
     let request = [&id, QUERY].concat();
     match exchange(server, &request, |response| response_code(id, response)).await? {

@@ -11,9 +11,10 @@
 
 use std::net::Ipv4Addr;
 
+use skep_model::network::Connectivity;
+use skep_model::protocol::route::RESOLVER_ADDRESS;
+
 use super::{Net, NetError, Result, TaskNet, direct, interfaces, sysctl};
-use crate::model::network::Connectivity;
-use crate::model::protocol::route::RESOLVER_ADDRESS;
 
 impl Net {
     /// Installs the table, with those of the gateway and the direct path. A task without a user-defined
@@ -21,7 +22,7 @@ impl Net {
     ///
     /// # Errors
     /// When the namespace cannot be entered or nft rejects the table.
-    pub(crate) fn connect_to_node(&self, task: &TaskNet, servers: &[Ipv4Addr]) -> Result<()> {
+    pub fn connect_to_node(&self, task: &TaskNet, servers: &[Ipv4Addr]) -> Result<()> {
         let gateway = self.names.gateway;
         let gateways = interfaces::render_gateway_table(task, gateway);
         let apply =

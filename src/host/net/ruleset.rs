@@ -8,7 +8,7 @@
 //! other traffic for cluster networks, DNS queries, and replies to a client address that the proxy
 //! has bound transparently go to the proxy. While no proxy is listening, as during a proxy restart,
 //! these packets are dropped and the sender retransmits. Diverted packets are marked, and a routing
-//! rule ([`Socket::deliver_marked`](crate::host::netlink::Socket::deliver_marked)) delivers them
+//! rule ([`Socket::deliver_marked`](crate::netlink::Socket::deliver_marked)) delivers them
 //! locally regardless of their destination. The mark is set after the `mangle` priority, at which
 //! Tailscale overwrites the marks of established connections.
 //!
@@ -24,11 +24,12 @@
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeSet;
+use skep_model::network::{Connectivity, Subnet};
+use skep_model::protocol::tunnel::MESH_PORT;
+
 use super::direct::{self, FLOW, UDP_FLOW};
 use super::names::Names;
-use crate::base::collections::BTreeSet;
-use crate::model::network::{Connectivity, Subnet};
-use crate::model::protocol::tunnel::MESH_PORT;
 
 /// The conntrack mark of UDP flows between local tasks that pass through the proxy.
 const PROXIED_FLOW: &str = "0x00005300";

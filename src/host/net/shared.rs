@@ -14,15 +14,15 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use skep_base::id::TaskId;
+use skep_base::io_error::ignore_not_found;
+use skep_model::name::Name;
 
 use super::{Net, NetError, Result, netns, on_helper_thread};
-use crate::base::id::TaskId;
-use crate::base::io_error::ignore_not_found;
-use crate::model::name::Name;
 
 impl Net {
     /// The directory for the namespaces of the service `owner`.
-    pub(crate) fn shared_dir(&self, owner: &Name) -> PathBuf {
+    pub fn shared_dir(&self, owner: &Name) -> PathBuf {
         self.config.exec_root.join("shared").join(owner.as_str())
     }
 
@@ -31,7 +31,7 @@ impl Net {
     }
 
     /// Makes [`Net::netns_path`] of the task lead to the network of `owner`. Idempotent.
-    pub(crate) fn join_network(&self, task: TaskId, owner: &Name) -> Result<()> {
+    pub fn join_network(&self, task: TaskId, owner: &Name) -> Result<()> {
         let _lock = self.shared.lock();
         let pin = self.add_user(task, owner)?.join("net");
         on_helper_thread(task, || {
@@ -42,7 +42,7 @@ impl Net {
     }
 
     /// Returns the IPC namespace of `owner` and its `/dev/shm`, which the owner gives a size.
-    pub(crate) fn join_ipc(
+    pub fn join_ipc(
         &self,
         task: TaskId,
         owner: &Name,

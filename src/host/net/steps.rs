@@ -7,14 +7,15 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd as _, BorrowedFd};
 
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
+
 use super::names::task_mac;
 use super::{
     Names, NetError, ROUTE_PROTOCOL, Result, Step, TaskAddress, TaskEndpoint, TaskNet, interfaces,
     netns, sysctl,
 };
-use crate::host::netlink::{Link, Mac, NetlinkError, Route, RouteKind, Socket, VethPair};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
+use crate::netlink::{Link, Mac, NetlinkError, Route, RouteKind, Socket, VethPair};
 
 /// Parameters for setting up one task.
 pub(super) struct Setup<'a> {

@@ -5,16 +5,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::thread;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::TaskId;
+use skep_model::network::{Connectivity, Subnet};
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
+
 use super::firewall::RuleEvents;
 use super::nft::NftError;
 use super::ruleset::{NetState, render, render_add, render_remove, render_teardown};
 use super::{Net, NetError, ROUTE_PROTOCOL, Result, TableState, TaskNet};
-use crate::base::collections::BTreeSet;
-use crate::base::id::TaskId;
-use crate::host::netlink::{Link, Route, RouteKind, Socket, nft_tables};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::network::{Connectivity, Subnet};
+use crate::netlink::{Link, Route, RouteKind, Socket, nft_tables};
 
 impl Net {
     /// Adds a task's guard routes and table elements.

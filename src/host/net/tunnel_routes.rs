@@ -8,11 +8,12 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
+use skep_model::network::Subnet;
+
 use super::kill_switch::{has_blocked, render_routed};
 use super::nft::Nft;
 use super::{Net, interfaces, netns};
-use crate::host::netlink::{Link, Route, RouteEvents, RouteKind, Socket};
-use crate::model::network::Subnet;
+use crate::netlink::{Link, Route, RouteEvents, RouteKind, Socket};
 
 /// The file in the shared directory that exists once an owner has had a tunnel.
 const HAD_TUNNEL: &str = "had-tunnel";
@@ -24,7 +25,7 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 
 impl Net {
     /// Starts the thread for the shared directory `dir`. It exits at once without a kill switch.
-    pub(crate) fn watch_tunnel(&self, dir: PathBuf) {
+    pub fn watch_tunnel(&self, dir: PathBuf) {
         let nft = self.nft.clone();
         let run = move || {
             log_err!(warn, watch(&nft, &dir), "cannot follow the routes of {}", dir.display());
@@ -34,7 +35,7 @@ impl Net {
     }
 
     /// The owners that have never had a tunnel, and whose kill switch has blocked a member.
-    pub(crate) fn owners_without_tunnel(&self) -> Vec<String> {
+    pub fn owners_without_tunnel(&self) -> Vec<String> {
         let owner = |dir: PathBuf| {
             let (nft, name) = (self.nft.clone(), dir.file_name()?.to_str()?.to_owned());
             let check = move || {

@@ -23,23 +23,23 @@ const LINK_GROUP: u32 = 0x1;
 
 /// A subscription to these changes in the namespace of the thread that opened it.
 #[derive(Debug)]
-pub(crate) struct AddressEvents {
+pub struct AddressEvents {
     socket: Async<OwnedFd>,
 }
 
 impl AddressEvents {
     /// Subscribes to changes.
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         Ok(Self { socket: Async::new(subscribe(GROUPS)?)? })
     }
 
     /// Also subscribes to changes of interfaces, such as their MTU.
-    pub(crate) fn open_with_links() -> io::Result<Self> {
+    pub fn open_with_links() -> io::Result<Self> {
         Ok(Self { socket: Async::new(subscribe(GROUPS | LINK_GROUP)?)? })
     }
 
     /// Waits until something has changed.
-    pub(crate) async fn changed(&self) -> io::Result<()> {
+    pub async fn changed(&self) -> io::Result<()> {
         loop {
             self.socket.readable().await?;
             if drain(self.socket.get_ref(), MsgFlags::MSG_DONTWAIT)? {

@@ -3,9 +3,9 @@
 use std::net::Ipv4Addr;
 
 use nix::libc::AF_INET;
+use skep_base::collections::BTreeSet;
 
 use super::{DUMP, REQUEST, Request, Result, Socket, attributes};
-use crate::base::collections::BTreeSet;
 
 /// `NFNL_SUBSYS_CTNETLINK << 8` with `IPCTNL_MSG_CT_GET`.
 const GET: u16 = 1 << 8 | 1;

@@ -41,7 +41,7 @@ pub(super) fn is_floating_notification(datagram: &[u8]) -> bool {
 
 impl Socket {
     /// Adds the address to the interface `name` with this `index`, or renews its lifetime.
-    pub(crate) fn add_floating_ip(
+    pub fn add_floating_ip(
         &mut self,
         (name, index): (&str, u32),
         address: Ipv4Addr,
@@ -57,7 +57,7 @@ impl Socket {
     }
 
     /// Removes the address. Idempotent.
-    pub(crate) fn remove_floating_ip(
+    pub fn remove_floating_ip(
         &mut self,
         (name, index): (&str, u32),
         address: Ipv4Addr,

@@ -50,7 +50,7 @@ pub struct Link {
 
 /// A veth pair to create, with one end in this namespace and the peer in another.
 #[derive(Debug)]
-pub(crate) struct VethPair<'a> {
+pub struct VethPair<'a> {
     /// Name of the end in this namespace.
     pub name: &'a str,
     /// Hardware address of that end.
@@ -73,7 +73,7 @@ impl Socket {
     ///
     /// # Errors
     /// `EOPNOTSUPP` if the kernel lacks veth support, or any other kernel error.
-    pub(crate) fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
+    pub fn create_veth(&mut self, pair: &VethPair<'_>) -> Result<()> {
         let flags = if pair.mac == pair.peer_mac { NO_ARP } else { 0 };
         let peer = [
             ifinfomsg(0, flags, flags).to_vec(),
@@ -114,12 +114,12 @@ impl Socket {
     }
 
     /// Brings a link up.
-    pub(crate) fn set_up(&mut self, link: &Link) -> Result<()> {
+    pub fn set_up(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, UP, "up")
     }
 
     /// Brings an interface down, which also removes its routes.
-    pub(crate) fn set_down(&mut self, link: &Link) -> Result<()> {
+    pub fn set_down(&mut self, link: &Link) -> Result<()> {
         self.set_flags(link, 0, "down")
     }
 

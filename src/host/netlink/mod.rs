@@ -17,19 +17,20 @@ mod subnet_rules;
 
 use std::io;
 
+pub use address_events::AddressEvents;
+pub(crate) use address_events::RouteEvents;
+pub(crate) use floating_ip::is_floating_label;
+pub(crate) use link::Link;
+pub(crate) use link::Mac;
+pub use link::VethPair;
+use message::{HEADER_LEN, Request, Response, attributes, messages};
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{Socket as RawSocket, SocketAddr};
+pub(crate) use nftables::{NftEvents, nft_tables};
 use nix::errno::Errno;
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
-
-pub(crate) use address_events::{AddressEvents, RouteEvents};
-pub(crate) use floating_ip::is_floating_label;
-pub use link::Link;
-pub(crate) use link::{Mac, VethPair};
-use message::{HEADER_LEN, Request, Response, attributes, messages};
-pub(crate) use nftables::{NftEvents, nft_tables};
-pub(crate) use route::{Route, RouteKind};
+pub use route::{Route, RouteKind};
 
 /// Receive timeout. The kernel normally responds immediately.
 const RECEIVE_TIMEOUT_SECS: i64 = 10;

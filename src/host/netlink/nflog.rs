@@ -37,13 +37,13 @@ const BUFFER_BYTES: usize = 1 << 20;
 const COPY_BYTES_MAX: u32 = 0xffff;
 
 /// Buffer size for one netlink datagram: a packet and its metadata.
-pub(crate) const DATAGRAM_BYTES_MAX: usize = 68 * 1024;
+pub const DATAGRAM_BYTES_MAX: usize = 68 * 1024;
 
 /// Binds to a log group. Packets are delivered without batching, truncated to the rule's `snaplen`.
 ///
 /// # Errors
 /// `EBUSY` if another program has bound the group, or any other kernel error.
-pub(crate) fn listen(group: u16) -> nix::Result<OwnedFd> {
+pub fn listen(group: u16) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let netfilter = SockProtocol::NetlinkNetFilter;
     let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, netfilter)?;
@@ -68,7 +68,7 @@ pub(crate) fn listen(group: u16) -> nix::Result<OwnedFd> {
 }
 
 /// Extracts the packets from a datagram read from the log socket.
-pub(crate) fn packets(datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub fn packets(datagram: &[u8]) -> impl Iterator<Item = &[u8]> {
     messages(datagram).filter_map(|message| {
         let kind = message.get(4..6)?;
         if u16::from_ne_bytes([kind[0], kind[1]]) != PACKET {

@@ -8,10 +8,10 @@ use nix::libc::{
     RTA_PREFSRC, RTA_PRIORITY, RTM_DELROUTE, RTM_GETROUTE, RTM_NEWADDR, RTM_NEWNEIGH, RTM_NEWROUTE,
     RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTN_UNSPEC, RTPROT_KERNEL,
 };
+use skep_model::network::Subnet;
 
 use super::message::{Request, Response, attributes};
 use super::{CREATE, Link, Mac, REPLACE, Result, Socket};
-use crate::model::network::Subnet;
 
 /// `AF_INET` as the single byte used in message headers.
 pub(super) const INET: u8 = 2;
@@ -21,7 +21,7 @@ const RTMSG_LEN: usize = 12;
 
 /// What a route does with a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RouteKind {
+pub enum RouteKind {
     /// Sends it straight out of a link.
     Link,
     /// Sends it to a gateway.
@@ -34,7 +34,7 @@ pub(crate) enum RouteKind {
 
 /// An IPv4 route. Changes apply to the main table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
+pub struct Route {
     /// Destination. With `prefix` 0 this is the default route.
     pub destination: Ipv4Addr,
     /// Length of the prefix of `destination`.
@@ -58,7 +58,7 @@ impl Route {
 
 impl Socket {
     /// Adds an address to an interface, and with it the route to its subnet. Idempotent.
-    pub(crate) fn add_address(
+    pub fn add_address(
         &mut self,
         link: &Link,
         address: Ipv4Addr,
@@ -92,7 +92,7 @@ impl Socket {
     }
 
     /// Adds a route. Returns false if any route with the same destination and metric exists.
-    pub(crate) fn add_route(&mut self, route: &Route) -> Result<bool> {
+    pub fn add_route(&mut self, route: &Route) -> Result<bool> {
         let operation = format!("add the route to {}/{}", route.destination, route.prefix);
         let request = request(RTM_NEWROUTE, route);
         self.create_if_absent(&operation, request)

@@ -7,12 +7,12 @@
 use std::net::Ipv4Addr;
 
 use nix::libc::{RT_TABLE_MAIN, RTM_DELRULE, RTM_GETRULE, RTM_NEWRULE, RTPROT_KERNEL};
+use skep_model::network::Subnet;
 
 use super::delivery::{RULE_PRIORITY, RULE_PROTOCOL, TO_TABLE};
 use super::message::{Request, Response, attributes};
 use super::route::INET;
 use super::{Result, Socket};
-use crate::model::network::Subnet;
 
 /// `FRA_DST` and `FRA_SUPPRESS_PREFIXLEN`.
 const RULE_DESTINATION: u16 = 1;

@@ -9,18 +9,19 @@ use std::time::Duration;
 
 use futures_rustls::TlsStream;
 use rustls::HandshakeKind;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{HEADER_BYTES, Kind, WireError};
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_model::protocol::peer::kinds;
+use skep_model::protocol::peer::{Call, Exchange, Message, Refusal, Side, limit};
+use skep_os::reactor::{Socket, sleep};
 use smol::future::or;
 use smol::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use super::{IO_TIMEOUT, with_timeout};
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::host::os::reactor::{Socket, sleep};
-use crate::host::pki::Trust;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{HEADER_BYTES, Kind, WireError};
-use crate::model::protocol::peer::{Call, Exchange, Message, Refusal, Side, limit};
+use crate::pki::Trust;
 
 /// TLS over an async TCP socket.
 pub(super) type Stream = TlsStream<Socket<TcpStream>>;
@@ -128,9 +129,9 @@ enum Phase {
 impl Phase {
     fn allows(self, kind: Kind) -> bool {
         match self {
-            Self::Handshake(Side::Caller) => kind == Kind::PEER_HELLO,
+            Self::Handshake(Side::Caller) => kind == kinds::PEER_HELLO,
             Self::Handshake(Side::Responder) => {
-                matches!(kind, Kind::PEER_WELCOME | Kind::PEER_REFUSED)
+                matches!(kind, kinds::PEER_WELCOME | kinds::PEER_REFUSED)
             }
             Self::Call(call, from) => call.allows_frame(kind, from),
         }
@@ -191,7 +192,7 @@ impl Connection {
 
     /// The highest feature level that both ends support.
     #[must_use]
-    pub(crate) const fn level(&self) -> u32 {
+    pub const fn level(&self) -> u32 {
         self.sender.level
     }
 
@@ -229,7 +230,7 @@ impl Sender {
     ///
     /// # Errors
     /// The message is too long, which leaves the connection usable, or the connection fails.
-    pub(crate) async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
+    pub async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         self.queue(message)?;
         self.flush().await
     }
@@ -270,7 +271,7 @@ impl Sender {
     }
 
     /// Closes the connection gracefully, so that the peer receives everything sent.
-    pub(crate) async fn close(mut self) {
+    pub async fn close(mut self) {
         let closed = with_timeout(IO_TIMEOUT, self.half.close()).await;
         if let Some(Err(err)) = closed {
             log::trace!("cannot close a connection gracefully: {err}");
@@ -283,7 +284,7 @@ impl Receiver {
     ///
     /// # Errors
     /// A timeout, a connection failure or a refusal from the peer.
-    pub(crate) async fn receive(&mut self) -> Result<Message, ConnectionError> {
+    pub async fn receive(&mut self) -> Result<Message, ConnectionError> {
         self.receive_within(IO_TIMEOUT).await
     }
 
@@ -291,10 +292,7 @@ impl Receiver {
     ///
     /// # Errors
     /// As [`Self::receive`].
-    pub(crate) async fn receive_within(
-        &mut self,
-        limit: Duration,
-    ) -> Result<Message, ConnectionError> {
+    pub async fn receive_within(&mut self, limit: Duration) -> Result<Message, ConnectionError> {
         let timed_out = || ConnectionError::Timeout(limit);
         if self.phase.is_single_message() {
             return with_timeout(limit, self.receive_message(Duration::MAX))

@@ -12,18 +12,18 @@ use futures_rustls::{TlsConnector, TlsStream};
 use nix::sys::socket::{setsockopt, sockopt};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, CertificateError, ClientConfig};
+use skep_base::id::NodeId;
+use skep_model::node::Role;
+use skep_model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side};
+use skep_os::reactor::Socket;
+use skep_os::wan;
 
 use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
 use super::relay::RelayError;
 use super::tls::ANY_NAME;
 use super::{DIAL_TIMEOUT, HANDSHAKE_TIMEOUT, IO_TIMEOUT, with_timeout};
-use crate::base::id::NodeId;
-use crate::host::os::reactor::Socket;
-use crate::host::os::wan;
-use crate::host::pki::PkiError;
-use crate::model::node::Role;
-use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side};
+use crate::pki::PkiError;
 
 /// The peer identity that a dial requires. Only logs, exec and image calls accept a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -298,7 +298,7 @@ pub(super) fn set_socket_options(socket: &TcpStream) -> io::Result<()> {
 
 /// Whether the host at `address` is up: it accepts or refuses the connection. This says nothing
 /// about the daemon.
-pub(crate) async fn is_host_up(address: SocketAddr, limit: Duration) -> bool {
+pub async fn is_host_up(address: SocketAddr, limit: Duration) -> bool {
     match with_timeout(limit, Async::<TcpStream>::connect(address)).await {
         Some(Ok(_connected)) => true,
         Some(Err(err)) => err.kind() == io::ErrorKind::ConnectionRefused,

@@ -17,14 +17,14 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
+use skep_model::protocol::peer::{Exchange, Message, Side};
+use skep_os::clock::Clock;
+use skep_os::reactor::sleep_until;
 use smol::future::or;
 
 use super::connection::{Connection, ConnectionError, Sender};
 use super::outbox::OutboxReceiver;
 use super::{IO_TIMEOUT, with_timeout};
-use crate::host::os::clock::Clock;
-use crate::host::os::reactor::sleep_until;
-use crate::model::protocol::peer::{Exchange, Message, Side};
 
 /// Interval at which a node pings the leader. Three missed pings are evidence that the node is
 /// down.
@@ -59,7 +59,7 @@ impl Connection {
     /// Runs the call until the connection fails or the outbox is dropped. `on_message` receives every
     /// message, including pings and pongs, since each proves liveness. Pings are sent and answered
     /// here. After sending finishes or fails, the peer's remaining messages are still read.
-    pub(crate) fn drive(
+    pub fn drive(
         self,
         drain: &OutboxReceiver,
         on_message: impl FnMut(Message),
@@ -68,7 +68,7 @@ impl Connection {
     }
 
     /// Like [`Self::drive`], but responds to a ping only if `may_pong` returns true.
-    pub(crate) async fn drive_with_pongs_if(
+    pub async fn drive_with_pongs_if(
         self,
         drain: &OutboxReceiver,
         may_pong: impl Fn() -> bool,

@@ -4,15 +4,15 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
+use skep_base::id::NodeId;
+use skep_base::sync::RwLock;
+use skep_base::time::Wall;
+use skep_model::protocol::peer::{Caller, CertificateId};
+use skep_model::security::validity::{TimeSources, check_expiry};
+use skep_os::clock;
 
 use super::tls::{self, AcceptPolicy};
-use crate::base::id::NodeId;
-use crate::base::sync::RwLock;
-use crate::base::time::Wall;
-use crate::host::os::clock;
-use crate::host::pki::{Credentials, PkiError, Trust};
-use crate::model::protocol::peer::{Caller, CertificateId};
-use crate::model::security::validity::{TimeSources, check_expiry};
+use crate::pki::{Credentials, PkiError, Trust};
 
 /// Time sources of an endpoint.
 #[derive(Clone)]
@@ -64,7 +64,7 @@ impl Endpoint {
 
     /// Uses these credentials for new connections. Their roots are presented to peers, but the
     /// trusted roots only change through [`Self::trust`].
-    pub(crate) fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
+    pub fn replace_credentials(&self, credentials: &Credentials) -> Result<(), PkiError> {
         let current = Arc::new(TlsConfigs::new(credentials, &self.shared.trust)?);
         *self.shared.current.write() = current;
         Ok(())
@@ -72,13 +72,13 @@ impl Endpoint {
 
     /// The trust store.
     #[must_use]
-    pub(crate) fn trust(&self) -> &Trust {
+    pub fn trust(&self) -> &Trust {
         &self.shared.trust
     }
 
     /// This node's ID.
     #[must_use]
-    pub(crate) fn node(&self) -> NodeId {
+    pub fn node(&self) -> NodeId {
         self.current().node
     }
 
@@ -97,7 +97,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The certificate does not chain to a trusted root.
-    pub(crate) fn identify_peer(
+    pub fn identify_peer(
         &self,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Result<Option<Caller>, PkiError> {

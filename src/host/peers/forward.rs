@@ -7,13 +7,14 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_model::protocol::peer::{Call, Message};
+
 use super::connection::{Connection, ConnectionError};
 use super::dial::{DialError, ExpectedPeer, to_dial_error};
 use super::endpoint::Endpoint;
 use super::{FORWARD_IDLE_TIMEOUT, with_timeout};
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::model::protocol::peer::{Call, Message};
 
 /// Maximum number of pooled idle connections to the leader.
 const IDLE_MAX: usize = 4;
@@ -23,7 +24,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(FORWARD_IDLE_TIMEOUT.as_secs(
 
 /// Why a forwarded command got no response.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ForwardError {
+pub enum ForwardError {
     /// The leader cannot be called.
     #[error("cannot reach the leader")]
     Dial(#[from] DialError),
@@ -34,7 +35,7 @@ pub(crate) enum ForwardError {
 
 /// Forwards commands. Each uses one connection exclusively.
 #[derive(Debug)]
-pub(crate) struct Forwarder {
+pub struct Forwarder {
     endpoint: Endpoint,
     idle: Mutex<VecDeque<IdleConnection>>,
 }
@@ -49,7 +50,7 @@ struct IdleConnection {
 impl Forwarder {
     /// Creates a forwarder with an empty pool.
     #[must_use]
-    pub(crate) const fn new(endpoint: Endpoint) -> Self {
+    pub const fn new(endpoint: Endpoint) -> Self {
         Self { endpoint, idle: Mutex::new(VecDeque::new()) }
     }
 
@@ -57,7 +58,7 @@ impl Forwarder {
     ///
     /// # Errors
     /// No response arrived within `deadline`. The command may still have been executed.
-    pub(crate) async fn call(
+    pub async fn call(
         &self,
         leader: NodeId,
         address: SocketAddr,

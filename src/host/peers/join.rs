@@ -8,17 +8,17 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_rustls::TlsStream;
+use skep_base::time::Wall;
+use skep_model::node::{Availability, Role};
+use skep_model::protocol::peer::{Call, Join, ManagerAddress, Message, Side};
+use skep_model::security::join_token::JoinToken;
 
 use super::RESPONSE_TIMEOUT;
 use super::connection::Connection;
 use super::dial::{self, DialError, ExpectedPeer, send_hello, to_dial_error};
 use super::endpoint::Endpoint;
 use super::tls::{self, ANY_NAME, AcceptPolicy};
-use crate::base::time::Wall;
-use crate::host::pki::{Credentials, NodeKey, PkiError, Root};
-use crate::model::node::{Availability, Role};
-use crate::model::protocol::peer::{Call, Join, ManagerAddress, Message, Side};
-use crate::model::security::join_token::JoinToken;
+use crate::pki::{Credentials, NodeKey, PkiError, Root};
 
 /// A join request. A retry sends the same request with the same key.
 #[derive(Clone, Debug)]
@@ -33,7 +33,7 @@ pub struct JoinRequest {
 
 /// The credentials and cluster information that a join returns.
 #[derive(Clone)]
-pub(crate) struct JoinCredentials {
+pub struct JoinCredentials {
     /// The verified node credentials.
     pub credentials: Credentials,
     /// Manager addresses.
@@ -52,7 +52,7 @@ impl_debug!(JoinCredentials { managers, .. });
 ///
 /// # Errors
 /// See [`DialError`]. A failed join leaves no local state.
-pub(crate) async fn join(
+pub async fn join(
     address: SocketAddr,
     token: &JoinToken,
     key: &NodeKey,
@@ -102,8 +102,8 @@ pub(crate) async fn join(
 
 /// Requests a certificate for a new `key` from the manager at `address`. The caller must persist
 /// the result before using it ([`Credentials::write`], [`Endpoint::replace_credentials`]) and trust its roots
-/// ([`Trust::set_roots`](crate::host::pki::Trust::set_roots)).
-pub(crate) async fn renew(
+/// ([`Trust::set_roots`](crate::pki::Trust::set_roots)).
+pub async fn renew(
     endpoint: &Endpoint,
     address: SocketAddr,
     expected: ExpectedPeer,

@@ -9,11 +9,10 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::model::protocol::peer::CallOrigin;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_model::protocol::peer::CallOrigin;
 
 /// Maximum concurrent unauthenticated connections.
 pub(super) const UNAUTHENTICATED_MAX: usize = 64;
@@ -35,7 +34,7 @@ pub(super) const USER_CONNECTIONS_MAX: usize = 384;
 
 /// The connection limiter. Clones share state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ConnectionLimits {
+pub struct ConnectionLimits {
     state: Arc<Mutex<LimitsState>>,
 }
 
@@ -73,7 +72,7 @@ enum Holder {
 
 impl ConnectionLimits {
     /// Sets the known node addresses. Connections from them still have to authenticate.
-    pub(crate) fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
+    pub fn set_node_addresses(&self, nodes: BTreeSet<IpAddr>) {
         self.state.lock().node_addresses = nodes;
     }
 

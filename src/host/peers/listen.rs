@@ -7,17 +7,17 @@ use std::time::Duration;
 use async_io::{Async, Timer};
 use futures_rustls::{TlsAcceptor, TlsStream};
 use nix::sys::socket::SockType;
+use skep_base::id::NodeId;
+use skep_model::node::Role;
+use skep_model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
+use skep_os::reactor::Socket;
 
 use super::connection::{Connection, ConnectionError, PeerAuthorization};
 use super::endpoint::Endpoint;
 use super::limits::{ConnectionLimits, ConnectionPermit};
 use super::{HANDSHAKE_TIMEOUT, with_timeout};
-use crate::base::id::NodeId;
-use crate::host::net::address;
-use crate::host::os::reactor::Socket;
-use crate::host::pki::PkiError;
-use crate::model::node::Role;
-use crate::model::protocol::peer::{Call, Caller, Hello, Message, Refusal, Side, Welcome};
+use crate::net::address;
+use crate::pki::PkiError;
 
 /// Backoff after `accept` fails, for example for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
@@ -99,7 +99,7 @@ impl Listener {
 
     /// The listener's connection limiter.
     #[must_use]
-    pub(crate) fn limits(&self) -> ConnectionLimits {
+    pub fn limits(&self) -> ConnectionLimits {
         self.limits.clone()
     }
 
@@ -137,7 +137,7 @@ impl Listener {
 impl Incoming {
     /// The remote address. It does not prove identity.
     #[must_use]
-    pub(crate) const fn address(&self) -> SocketAddr {
+    pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -238,14 +238,14 @@ impl AuthorizedCall {
     }
 
     /// Sends a refusal and closes the connection.
-    pub(crate) async fn refuse(self, refusal: Refusal) {
+    pub async fn refuse(self, refusal: Refusal) {
         send_refusal(self.connection, refusal).await;
     }
 }
 
 impl IncomingCall {
     /// Receives the single request of a join or renewal.
-    pub(crate) async fn receive_request(&mut self) -> Result<Message, ConnectionError> {
+    pub async fn receive_request(&mut self) -> Result<Message, ConnectionError> {
         let evicted = self.permit.evicted();
         let eviction = async {
             evicted.await;
@@ -258,7 +258,7 @@ impl IncomingCall {
     ///
     /// # Errors
     /// The connection failed. The client may retry.
-    pub(crate) async fn respond(self, response: &Message) -> Result<(), ConnectionError> {
+    pub async fn respond(self, response: &Message) -> Result<(), ConnectionError> {
         let Self { mut connection, permit: _permit } = self;
         connection.sender.send(response).await?;
         connection.sender.close().await;

@@ -10,7 +10,7 @@
 //!
 //! **Invariant:** the certificate, role, removal and validity are checked after every handshake,
 //! because a resumed TLS session carries a certificate that may no longer be valid. **Invariant:**
-//! only [`Message::Hello`](crate::model::protocol::peer::Message) is sent to an unidentified peer, and a join
+//! only [`Message::Hello`](skep_model::protocol::peer::Message) is sent to an unidentified peer, and a join
 //! secret is only sent after the token's root CA is verified.
 
 mod connection;
@@ -32,20 +32,20 @@ use std::time::Duration;
 use async_io::Timer;
 
 pub use self::connection::{Connection, ConnectionError, Receiver, Sender};
-pub(crate) use self::dial::is_host_up;
+pub use self::dial::is_host_up;
 pub use self::dial::{DialError, ExpectedPeer, OutgoingCall};
 pub use self::endpoint::{Clocks, Endpoint};
-pub(crate) use self::forward::Forwarder;
+pub use self::forward::Forwarder;
 pub use self::join::JoinRequest;
-pub(crate) use self::join::{JoinCredentials, join, renew};
-pub(crate) use self::limits::ConnectionLimits;
+pub use self::join::{JoinCredentials, join, renew};
+pub use self::limits::ConnectionLimits;
 pub use self::listen::{AuthorizedCall, HandshakeError, Incoming, IncomingCall, Listener};
-pub(crate) use self::outbox::{Outbox, OutboxReceiver};
+pub use self::outbox::{Outbox, OutboxReceiver};
 pub use self::relay::RelayError;
-pub(crate) use self::resolve::{ResolveError, resolve};
+pub use self::resolve::{ResolveError, resolve};
 
 /// The default manager port.
-pub(crate) const PORT: u16 = crate::model::address::RPC_PORT;
+pub const PORT: u16 = skep_model::address::RPC_PORT;
 
 /// TCP connect timeout.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -58,13 +58,13 @@ pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for the response to a join or renewal, which the manager first writes to the Raft log.
 /// Together with DNS, dial and handshakes this stays within the user's 20 s timeout.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The leader's idle timeout for command forwarding connections.
-pub(crate) const FORWARD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub const FORWARD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs `work` with a timeout. Returns `None` after `limit`.
-pub(crate) async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+pub async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
     let timer = async {
         Timer::after(limit).await;
         None

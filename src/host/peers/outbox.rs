@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::model::protocol::peer::{MEMBER_BYTES_MAX, Message};
+use skep_model::protocol::peer::{MEMBER_BYTES_MAX, Message};
 
 /// Maximum queued messages.
 pub(crate) const OUTBOX_FRAMES_MAX: usize = 1_024;
@@ -17,7 +17,7 @@ pub(crate) const OUTBOX_BYTES_MAX: usize = 8 << 20;
 /// The producer end. Clones share the queue. Dropping the last one closes the connection
 /// gracefully.
 #[derive(Clone, Debug)]
-pub(crate) struct Outbox {
+pub struct Outbox {
     queue: async_channel::Sender<Vec<u8>>,
     level: u32,
     bytes: Arc<AtomicUsize>,
@@ -25,7 +25,7 @@ pub(crate) struct Outbox {
 
 /// The single consumer end. It outlives individual connections.
 #[derive(Debug)]
-pub(crate) struct OutboxReceiver {
+pub struct OutboxReceiver {
     queue: async_channel::Receiver<Vec<u8>>,
     bytes: Arc<AtomicUsize>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct OutboxReceiver {
 impl Outbox {
     /// Both ends of a queue for a peer at feature level `level`.
     #[must_use]
-    pub(crate) fn new(level: u32) -> (Self, OutboxReceiver) {
+    pub fn new(level: u32) -> (Self, OutboxReceiver) {
         let (sender, receiver) = async_channel::bounded(OUTBOX_FRAMES_MAX);
         let bytes = Arc::new(AtomicUsize::new(0));
         (
@@ -44,14 +44,14 @@ impl Outbox {
 
     /// The feature level at which to encode for the peer.
     #[must_use]
-    pub(crate) const fn level(&self) -> u32 {
+    pub const fn level(&self) -> u32 {
         self.level
     }
 
     /// Queues a message. False when it was dropped: the queue is full, its drain is gone, or the
     /// message is above the limit of its kind.
     #[must_use]
-    pub(crate) fn push(&self, message: &Message) -> bool {
+    pub fn push(&self, message: &Message) -> bool {
         self.enqueue(message, 0)
     }
 
@@ -60,7 +60,7 @@ impl Outbox {
     /// so the caller must bound it. Returns false if it was dropped. Some parts may then have been
     /// queued, so the connection must be closed.
     #[must_use]
-    pub(crate) fn push_chunked(&self, bytes: Vec<u8>, last: fn(Vec<u8>) -> Message) -> bool {
+    pub fn push_chunked(&self, bytes: Vec<u8>, last: fn(Vec<u8>) -> Message) -> bool {
         if bytes.len() <= MEMBER_BYTES_MAX {
             return self.push(&last(bytes));
         }
@@ -96,7 +96,7 @@ impl Outbox {
 
 impl OutboxReceiver {
     /// Discards queued messages, which are stale after a connection failure.
-    pub(crate) fn clear(&self) {
+    pub fn clear(&self) {
         while let Some(frame) = self.try_take() {
             drop(frame);
         }
@@ -104,7 +104,7 @@ impl OutboxReceiver {
 
     /// Whether all producers have been dropped.
     #[must_use]
-    pub(crate) fn is_closed(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 

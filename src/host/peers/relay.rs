@@ -1,20 +1,20 @@
-//! Dials a node through a relay. [`crate::model::protocol::relay`] defines the protocol.
+//! Dials a node through a relay. [`skep_model::protocol::relay`] defines the protocol.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skep_base::id::NodeId;
+use skep_model::protocol::peer::Call;
+use skep_model::protocol::relay::{
+    FRAME_BYTES, Frame, REQUEST_PREFIX, RelayRefusal, Service, TARGET_TIMEOUT_US,
+};
+use skep_os::reactor::Socket;
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::dial::{ClientStream, connect_tcp, server_name, start_tls};
 use super::{DialError, Endpoint, ExpectedPeer, HANDSHAKE_TIMEOUT, OutgoingCall, with_timeout};
-use crate::base::id::NodeId;
-use crate::host::os::reactor::Socket;
-use crate::model::protocol::peer::Call;
-use crate::model::protocol::relay::{
-    FRAME_BYTES, Frame, REQUEST_PREFIX, RelayRefusal, Service, TARGET_TIMEOUT_US,
-};
 
 /// Timeout for the response to CONNECT. It exceeds the time that the relay waits for the target.
 const CONNECT_TIMEOUT: Duration =

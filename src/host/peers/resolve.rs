@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::PORT;
-use crate::host::dns;
+use crate::dns;
 
 /// DNS lookup timeout.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -15,7 +15,7 @@ const ADDRESSES_MAX: usize = 4;
 
 /// An address resolution error.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ResolveError {
+pub enum ResolveError {
     /// Invalid address syntax.
     #[error("invalid address {0:?} (as in 192.168.1.10:2377 or pi-1:2377)")]
     InvalidAddress(String),
@@ -26,7 +26,7 @@ pub(crate) enum ResolveError {
 
 /// Resolves `host`, `host:port` or an IP address. The port defaults to [`PORT`]. Returns at least
 /// one address, in the resolver's order.
-pub(crate) async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
+pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     let (host, port) =
         split_host_port(text).ok_or_else(|| ResolveError::InvalidAddress(text.to_owned()))?;
     if let Ok(ip) = host.parse::<IpAddr>() {

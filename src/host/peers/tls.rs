@@ -21,9 +21,9 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, OtherError,
     PeerIncompatible, ServerConfig, SignatureScheme,
 };
+use skep_model::security::join_token::RootDigest;
 
-use crate::host::pki::{Credentials, PkiError, Root, Trust, digest_of};
-use crate::model::security::join_token::RootDigest;
+use crate::pki::{Credentials, PkiError, Root, Trust, digest_of};
 
 /// The server name used when no specific node is expected.
 pub(super) const ANY_NAME: &str = "swarm-manager";
@@ -223,13 +223,13 @@ impl ClientCertVerifier for Verifier {
 #[cfg(test)]
 mod tests {
     use rustls::{CipherSuite, ClientConnection, ServerConnection};
+    use skep_base::id::{ClusterId, NodeId};
+    use skep_base::time::Wall;
+    use skep_model::node::Role;
+    use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
     use super::*;
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::base::time::Wall;
-    use crate::host::pki::{Authority, NodeKey, SigningRequest};
-    use crate::model::node::Role;
-    use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+    use crate::pki::{Authority, NodeKey, SigningRequest};
 
     fn credentials() -> Credentials {
         let authority = Authority::generate(ClusterId::new(1), Wall(0)).unwrap();

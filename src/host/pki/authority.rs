@@ -6,14 +6,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SerialNumber, date_time_ymd,
 };
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
+use skep_model::node::Role;
+use skep_model::security::validity::{NO_EXPIRY, Validity};
+use skep_os::entropy;
 
 use super::key::creation_error;
 use super::{NodeKey, PkiError, Root, SigningRequest};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::host::os::entropy;
-use crate::model::node::Role;
-use crate::model::security::validity::{NO_EXPIRY, Validity};
 
 /// The common name of every root (swarmkit `ca/certificates.go`).
 const ROOT_NAME: &str = "swarm-ca";
@@ -43,7 +43,7 @@ impl Authority {
     ///
     /// # Errors
     /// When the bytes are not a root of a cluster.
-    pub(crate) fn from_parts(certificate: Vec<u8>, key: NodeKey) -> Result<Self, PkiError> {
+    pub fn from_parts(certificate: Vec<u8>, key: NodeKey) -> Result<Self, PkiError> {
         let root = Root::parse(certificate)?;
         let issuer = Issuer::new(root_params(root.cluster()), key.key_pair()?);
         let authority = Self { root, key, issuer };
@@ -59,7 +59,7 @@ impl Authority {
 
     /// The root's private key. Its holder can impersonate any node.
     #[must_use]
-    pub(crate) const fn key(&self) -> &NodeKey {
+    pub const fn key(&self) -> &NodeKey {
         &self.key
     }
 
@@ -148,10 +148,11 @@ fn set_validity(params: &mut CertificateParams, validity: Validity) {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::protocol::peer::PeerIdentity;
+    use skep_model::security::validity::CERTIFICATE_LIFETIME;
+
     use super::*;
-    use crate::host::pki::Trust;
-    use crate::model::protocol::peer::PeerIdentity;
-    use crate::model::security::validity::CERTIFICATE_LIFETIME;
+    use crate::pki::Trust;
 
     const CLUSTER: ClusterId = ClusterId::new(7);
     const NODE: NodeId = NodeId::new(9);

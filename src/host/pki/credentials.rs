@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::{Frame, Kind};
+use skep_base::time::Wall;
+use skep_model::node::Role;
+use skep_os::disk::sealed::{Sealed, Secret};
+use skep_os::disk::state_file::{self, StateFileError};
 
 use super::{NodeKey, PkiError, Root, Trust, VerifiedCertificate};
-use crate::base::time::Wall;
-use crate::host::disk::sealed::{Sealed, Secret};
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::model::encoding::wire::{Frame, Kind};
-use crate::model::node::Role;
 
 /// File version with a plaintext private key.
 const VERSION_PLAINTEXT: u16 = 1;
@@ -60,7 +60,7 @@ enum StoredCredentials {
 
 /// The part of the file that can be read without the secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CredentialsSummary {
+pub struct CredentialsSummary {
     /// The verified certificate.
     pub verified: VerifiedCertificate,
     /// The private key is sealed.
@@ -92,7 +92,7 @@ impl Credentials {
     ///
     /// # Errors
     /// None of the roots issued the certificate.
-    pub(crate) fn with_trusted_roots(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
+    pub fn with_trusted_roots(&self, roots: Vec<Root>) -> Result<Self, PkiError> {
         Self::new(self.key.clone(), self.certificate.clone(), roots, self.received)
     }
 
@@ -104,7 +104,7 @@ impl Credentials {
 
     /// Path of the credentials file, which only its owner can read.
     #[must_use]
-    pub(crate) fn path(data_root: &Path) -> PathBuf {
+    pub fn path(data_root: &Path) -> PathBuf {
         data_root.join("node/certificate")
     }
 
@@ -137,9 +137,7 @@ impl Credentials {
     }
 
     /// Reads the identity without decrypting the key. Returns `None` if there are no credentials.
-    pub(crate) fn read_summary(
-        data_root: &Path,
-    ) -> Result<Option<CredentialsSummary>, CredentialsError> {
+    pub fn read_summary(data_root: &Path) -> Result<Option<CredentialsSummary>, CredentialsError> {
         let path = Self::path(data_root);
         let (certificate, roots, sealed) = match load(&path)? {
             None => return Ok(None),
@@ -159,11 +157,7 @@ impl Credentials {
     ///
     /// # Errors
     /// The write failed. The previous credentials are then unchanged.
-    pub(crate) fn write(
-        &self,
-        data_root: &Path,
-        secret: Option<&Secret>,
-    ) -> Result<(), CredentialsError> {
+    pub fn write(&self, data_root: &Path, secret: Option<&Secret>) -> Result<(), CredentialsError> {
         let (certificate, received) = (self.certificate.clone(), self.received);
         let roots = self.roots.iter().map(|root| root.der().to_vec()).collect();
         let path = Self::path(data_root);
@@ -198,13 +192,13 @@ impl Credentials {
     }
 
     #[must_use]
-    pub(crate) const fn key(&self) -> &NodeKey {
+    pub const fn key(&self) -> &NodeKey {
         &self.key
     }
 
     /// The certificate (DER).
     #[must_use]
-    pub(crate) fn certificate(&self) -> &[u8] {
+    pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
@@ -215,13 +209,13 @@ impl Credentials {
 
     /// The system time at which the certificate arrived.
     #[must_use]
-    pub(crate) const fn received(&self) -> Wall {
+    pub const fn received(&self) -> Wall {
         self.received
     }
 
     /// The certificate's identity and validity period.
     #[must_use]
-    pub(crate) const fn verified(&self) -> VerifiedCertificate {
+    pub const fn verified(&self) -> VerifiedCertificate {
         self.verified
     }
 }
@@ -249,10 +243,11 @@ fn parse_roots(roots: Vec<Vec<u8>>) -> Result<Vec<Root>, PkiError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use skep_base::id::{ClusterId, NodeId};
+    use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+
     use super::*;
-    use crate::base::id::{ClusterId, NodeId};
-    use crate::host::pki::{Authority, SigningRequest};
-    use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+    use crate::pki::{Authority, SigningRequest};
 
     #[test]
     fn file_encoding_is_frozen() {

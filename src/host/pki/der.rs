@@ -7,8 +7,8 @@
 
 use std::ops::RangeInclusive;
 
-use crate::base::time::Wall;
-use crate::model::security::validity::Validity;
+use skep_base::time::Wall;
+use skep_model::security::validity::Validity;
 
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
@@ -84,7 +84,7 @@ pub(super) fn point(bytes: &[u8]) -> Option<&[u8; POINT_BYTES]> {
 
 /// The subject and the public key of a certificate, each as it is encoded there.
 #[must_use]
-pub(crate) fn subject_and_key(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn subject_and_key(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let mut signed = Reader(bytes).nested(SEQUENCE)?.nested(SEQUENCE)?;
     signed.value(CONTEXT_0)?;
     signed.value(INTEGER)?;

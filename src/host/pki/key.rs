@@ -4,9 +4,9 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA25
 use ring::digest::{SHA256, digest};
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;
+use skep_base::id::NodeId;
 
 use super::{PkiError, der};
-use crate::base::id::NodeId;
 
 /// Maximum CSR size in bytes. A node's CSR is about 250.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -80,7 +80,7 @@ impl SigningRequest {
     /// The node ID, derived from the public key. A joining node therefore cannot claim another
     /// node's ID, and a retry with the same key gets the same ID.
     #[must_use]
-    pub(crate) fn node(&self) -> NodeId {
+    pub fn node(&self) -> NodeId {
         let hash = digest(&SHA256, &self.point);
         let (first, _rest) = hash.as_ref().split_first_chunk().expect("32 bytes");
         NodeId::new(u128::from_be_bytes(*first))

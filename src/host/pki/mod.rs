@@ -22,7 +22,7 @@ mod trust;
 
 pub use self::authority::Authority;
 pub use self::credentials::{Credentials, CredentialsError};
-pub(crate) use self::der::subject_and_key;
+pub use self::der::subject_and_key;
 pub use self::key::{NodeKey, SigningRequest};
 pub(crate) use self::trust::VerifiedCertificate;
 pub(crate) use self::trust::digest_of;

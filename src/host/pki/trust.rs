@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, UnixTime};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::sync::RwLock;
+use skep_base::time::Wall;
+use skep_model::node::Role;
+use skep_model::protocol::peer::PeerIdentity;
+use skep_model::security::cluster_trust::ROOTS_MAX;
+use skep_model::security::join_token::RootDigest;
+use skep_model::security::validity::Validity;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::authority::role_unit;
 use super::{PkiError, der};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::sync::RwLock;
-use crate::base::time::Wall;
-use crate::model::node::Role;
-use crate::model::protocol::peer::PeerIdentity;
-use crate::model::security::cluster_trust::ROOTS_MAX;
-use crate::model::security::join_token::RootDigest;
-use crate::model::security::validity::Validity;
 
 /// Maximum certificate size in bytes. A node's certificate is about 500.
 const CERTIFICATE_BYTES_MAX: usize = 4 << 10;
@@ -32,7 +32,7 @@ pub struct Root {
 
 /// A certificate whose chain is verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct VerifiedCertificate {
+pub struct VerifiedCertificate {
     pub identity: PeerIdentity,
     /// The validity period, not yet checked against a clock.
     pub validity: Validity,
@@ -62,7 +62,7 @@ impl Root {
 
     /// Its digest, as in the join token.
     #[must_use]
-    pub(crate) fn digest(&self) -> RootDigest {
+    pub fn digest(&self) -> RootDigest {
         digest_of(&self.der)
     }
 
@@ -74,7 +74,7 @@ impl Root {
 
     /// The validity period. It is not enforced.
     #[must_use]
-    pub(crate) const fn validity(&self) -> Validity {
+    pub const fn validity(&self) -> Validity {
         self.validity
     }
 
@@ -83,7 +83,7 @@ impl Root {
     ///
     /// # Errors
     /// This root did not issue it, or it does not name a node of the root's cluster.
-    pub(crate) fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
+    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
         const MALFORMED: PkiError = PkiError::Malformed { what: "certificate" };
         if certificate.len() > CERTIFICATE_BYTES_MAX {
             return Err(MALFORMED);
@@ -163,27 +163,27 @@ impl Trust {
     ///
     /// # Errors
     /// The list is empty, is longer than [`ROOTS_MAX`], or contains another cluster's root.
-    pub(crate) fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
+    pub fn set_roots(&self, roots: Vec<Root>) -> Result<(), PkiError> {
         check_roots(&roots, self.read(|state| state.roots.first().map(Root::cluster)))?;
         self.write(|state| state.roots = roots);
         Ok(())
     }
 
     /// Replaces the set of removed nodes, which are refused regardless of their certificates.
-    pub(crate) fn set_removed(&self, removed: BTreeSet<NodeId>) {
+    pub fn set_removed(&self, removed: BTreeSet<NodeId>) {
         if self.read(|state| state.removed != removed) {
             self.write(|state| state.removed = removed);
         }
     }
 
     /// Adds a node to the removed set.
-    pub(crate) fn add_removed(&self, node: NodeId) {
+    pub fn add_removed(&self, node: NodeId) {
         self.write(|state| state.removed.extend([node]));
     }
 
     /// Returns up to `limit` removed nodes.
     #[must_use]
-    pub(crate) fn removed(&self, limit: usize) -> Vec<NodeId> {
+    pub fn removed(&self, limit: usize) -> Vec<NodeId> {
         self.read(|state| state.removed.iter().copied().take(limit).collect())
     }
 
@@ -198,7 +198,7 @@ impl Trust {
     ///
     /// A newer certificate is accepted, because this store may be behind and that node may be the
     /// leader by now.
-    pub(crate) fn set_workers(&self, workers: BTreeMap<NodeId, Wall>) {
+    pub fn set_workers(&self, workers: BTreeMap<NodeId, Wall>) {
         if self.read(|state| state.workers != workers) {
             self.write(|state| state.workers = workers);
         }
@@ -215,7 +215,7 @@ impl Trust {
     ///
     /// # Errors
     /// No trusted root issued it, or it does not name a node of the cluster.
-    pub(crate) fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
+    pub fn verify(&self, certificate: &[u8]) -> Result<VerifiedCertificate, PkiError> {
         let mut result = Err(PkiError::Untrusted);
         for root in self.roots() {
             result = root.verify(certificate);

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
+use skep_base::api_access::{ApiAccess, ApiView, LABEL_VIEW, VIEW_CLUSTER};
+use skep_model::service::Labels;
+use skep_os::docker;
 
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
-use crate::base::api_access::{ApiAccess, ApiView, LABEL_VIEW, VIEW_CLUSTER};
-use crate::host::os::docker;
-use crate::model::service::Labels;
 
 /// Symbolic links that are followed from a bind source. A longer chain is an ordinary bind mount.
 const LINKS_MAX: usize = 8;

@@ -10,13 +10,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde_json::Value;
+use skep_base::id::TaskId;
+use skep_base::sync::Mutex;
+use skep_model::service::{Confinement, ContainerOptions, DEFAULT_APPARMOR_PROFILE};
+use skep_os::child;
 
 use super::error::RuntimeError;
 use super::{Runtime, prepare};
-use crate::base::id::TaskId;
-use crate::base::sync::Mutex;
-use crate::host::os::child;
-use crate::model::service::{Confinement, ContainerOptions, DEFAULT_APPARMOR_PROFILE};
 
 const PROFILE: &str = include_str!("apparmor.profile");
 
@@ -91,7 +91,7 @@ impl Runtime {
     }
 
     /// The profile of a task's container, as `inspect` shows it. Empty without AppArmor.
-    pub(crate) fn apparmor_profile(&self, task: TaskId) -> String {
+    pub fn apparmor_profile(&self, task: TaskId) -> String {
         let read = || {
             let text = fs::read(self.paths(task).exec.join("bundle/config.json")).ok()?;
             let config: Value = serde_json::from_slice(&text).ok()?;
@@ -109,12 +109,12 @@ impl Runtime {
     }
 
     /// Whether new containers get the default profile.
-    pub(crate) fn applies_apparmor(&self) -> bool {
+    pub fn applies_apparmor(&self) -> bool {
         is_enabled() && self.apparmor_warning().is_none()
     }
 
     /// The node's warning if AppArmor is enabled but the default profile cannot be loaded.
-    pub(crate) fn apparmor_warning(&self) -> Option<String> {
+    pub fn apparmor_warning(&self) -> Option<String> {
         self.apparmor.failure.lock().as_deref().map(warning)
     }
 }

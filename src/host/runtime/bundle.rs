@@ -9,14 +9,14 @@
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
+use skep_base::exec_protocol::{FLAG_AWAIT, INIT_PATH};
+use skep_model::service::{Confinement, DeviceRule, Ulimit};
 
 use super::error::RuntimeError;
 use super::inputs::{ContainerInputs, Netns};
 use super::mounts::BindMount;
 use super::seccomp;
 use super::user::User;
-use crate::base::exec_protocol::{FLAG_AWAIT, INIT_PATH};
-use crate::model::service::{Confinement, DeviceRule, Ulimit};
 
 /// Kernel paths that are masked in containers.
 const MASKED_PATHS: [&str; 12] = [
@@ -211,7 +211,7 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
 }
 
 pub(super) fn rlimit(limit: &Ulimit) -> Result<Value, RuntimeError> {
-    if !crate::model::service::is_ulimit_name(&limit.name) {
+    if !skep_model::service::is_ulimit_name(&limit.name) {
         return Err(RuntimeError::Spec(format!("invalid ulimit type: {}", limit.name)));
     }
     // −1 means unlimited, which the kernel represents as all ones.
@@ -391,8 +391,9 @@ fn mounts(parts: &BundleInputs<'_>) -> Vec<Value> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::service::{ContainerSpec, Resources};
+
     use super::*;
-    use crate::model::service::{ContainerSpec, Resources};
 
     fn parts(inputs: &ContainerInputs) -> BundleInputs<'_> {
         BundleInputs {

@@ -1,7 +1,8 @@
 //! Capabilities: Docker's default set, modified by `--cap-add` and `--cap-drop`.
 
+use skep_model::service::ContainerSpec;
+
 use super::error::RuntimeError;
-use crate::model::service::ContainerSpec;
 
 /// Every capability by its number, without `CAP_`.
 const ALL: [&str; 41] = [

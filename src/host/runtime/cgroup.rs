@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 use nix::unistd::Pid;
+use skep_base::io_error::if_exists;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::base::io_error::if_exists;
 
 /// The conventional cgroup mount point.
 const ROOT: &str = "/sys/fs/cgroup";
@@ -94,13 +94,13 @@ impl Cgroups {
 
     /// Whether a controller such as `memory`, `cpu` or `pids` is available.
     #[must_use]
-    pub(crate) fn has(&self, controller: &str) -> bool {
+    pub fn has(&self, controller: &str) -> bool {
         self.hierarchy_of(controller).is_some()
     }
 
     /// Swap can be limited too.
     #[must_use]
-    pub(crate) const fn has_swap(&self) -> bool {
+    pub const fn has_swap(&self) -> bool {
         self.swap
     }
 
@@ -111,7 +111,7 @@ impl Cgroups {
     }
 
     /// A container's cgroup of version 2, relative to the mount point of all cgroups, and its depth.
-    pub(crate) fn unified_path(&self, id: &str) -> Option<(String, usize)> {
+    pub fn unified_path(&self, id: &str) -> Option<(String, usize)> {
         let path = self.path(id);
         let depth = path.matches('/').count();
         match self.version {

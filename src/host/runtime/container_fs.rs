@@ -9,17 +9,17 @@ use nix::fcntl::Flock;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statvfs::{FsFlags, fstatvfs};
 use serde_json::Value;
+use skep_archive::{Symlinks, Tree};
+use skep_base::id::TaskId;
 
 use super::Runtime;
 use super::error::{IoContext, RuntimeError};
 use super::orphan::Orphan;
 use super::rootdir::RootDir;
-use crate::archive::{Symlinks, Tree};
-use crate::base::id::TaskId;
 
 /// The files of a container as its processes see them.
 #[derive(Debug)]
-pub(crate) struct ContainerFs {
+pub struct ContainerFs {
     pub tree: Tree,
     root: RootDir,
     root_device: u64,
@@ -34,14 +34,14 @@ pub(crate) struct ContainerFs {
 
 /// The read-only mount that holds a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadOnly {
+pub enum ReadOnly {
     Root,
     Mount,
 }
 
 impl Runtime {
     /// Opens a container's file system. Returns `None` if the container is not running.
-    pub(crate) fn container_fs(&self, task: TaskId) -> Result<Option<ContainerFs>, RuntimeError> {
+    pub fn container_fs(&self, task: TaskId) -> Result<Option<ContainerFs>, RuntimeError> {
         let Some(process) = Orphan::find(&self.config, task) else { return Ok(None) };
         let path = PathBuf::from(format!("/proc/{}/ns/mnt", process.pid));
         let namespace = File::open(&path);
@@ -94,19 +94,19 @@ impl ContainerFs {
     }
 
     /// Resolves all symbolic links in `path`. Missing components are kept as written.
-    pub(crate) fn resolve(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
+    pub fn resolve(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
         self.root.resolve(path)
     }
 
     /// `None` if the mount that holds `file` is writable.
-    pub(crate) fn read_only(&self, file: &File) -> io::Result<Option<ReadOnly>> {
+    pub fn read_only(&self, file: &File) -> io::Result<Option<ReadOnly>> {
         let is_root = file.metadata()?.dev() == self.root_device;
         let is_read_only = fstatvfs(file)?.flags().contains(FsFlags::ST_RDONLY);
         Ok(is_read_only.then_some(if is_root { ReadOnly::Root } else { ReadOnly::Mount }))
     }
 
     /// The user and group that the container was started with.
-    pub(crate) fn user(&self) -> Result<(u32, u32), RuntimeError> {
+    pub fn user(&self) -> Result<(u32, u32), RuntimeError> {
         self.user.ok_or_else(|| {
             RuntimeError::Spec("the container's user is unknown: omit -a".to_owned())
         })

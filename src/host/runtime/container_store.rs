@@ -9,13 +9,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Wall;
+use skep_os::tree::remove_tree;
+
 use super::Runtime;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::overlay::create_dir;
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::Wall;
-use crate::host::os::tree::remove_tree;
 
 const LINK: &str = "container";
 
@@ -82,13 +83,13 @@ impl Runtime {
     }
 
     /// When a container that outlives its tasks was created.
-    pub(crate) fn container_created(&self, id: TaskId) -> Option<Wall> {
+    pub fn container_created(&self, id: TaskId) -> Option<Wall> {
         let modified = self.container_dir(id).metadata().ok()?.modified().ok()?;
         modified.duration_since(std::time::UNIX_EPOCH).ok()?.as_micros().try_into().ok().map(Wall)
     }
 
     /// Persists that a user has stopped the container on this node, or with `None` has started it.
-    pub(crate) fn set_local_stop(
+    pub fn set_local_stop(
         &self,
         id: TaskId,
         force_update: Option<u64>,
@@ -105,7 +106,7 @@ impl Runtime {
         fs::File::open(&dir).and_then(|it| it.sync_all()).context("sync", &dir)
     }
 
-    pub(crate) fn local_stops(&self) -> BTreeMap<TaskId, u64> {
+    pub fn local_stops(&self) -> BTreeMap<TaskId, u64> {
         let entries = fs::read_dir(self.containers_dir()).into_iter().flatten().flatten();
         let stop = |path: PathBuf| path.file_stem()?.to_str()?.parse().ok().zip(read_stop(&path));
         entries.map(|it| it.path()).filter_map(stop).collect()

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sys::stat::{Mode, SFlag, mknod};
+use skep_archive::metadata::{
+    Fidelity, Metadata, is_portable_xattr, mtime_of, read_xattrs, set_mtime,
+};
+use skep_archive::origin;
+use skep_archive::{descriptor_path, is_acl};
 
 use super::error::{IoContext, RuntimeError};
 use super::rootdir::RootDir;
-use crate::archive::metadata::{
-    Fidelity, Metadata, is_portable_xattr, mtime_of, read_xattrs, set_mtime,
-};
-use crate::archive::origin;
-use crate::archive::{descriptor_path, is_acl};
 
 /// A source directory in an image.
 #[derive(Debug)]

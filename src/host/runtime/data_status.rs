@@ -6,16 +6,17 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use skep_base::time::Wall;
+use skep_model::engine::volume::KIND_BROKEN_LINK;
+use skep_model::engine::volume::{
+    DataSize, DataStamp, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
+};
+use skep_model::volume::is_bind;
+use skep_os::mount_table;
+
 use super::error::{IoContext, RuntimeError};
 use super::mounts::require_mounted;
 use super::{Runtime, data_version, fs_timeout};
-use crate::base::time::Wall;
-use crate::host::os::mount_table;
-use crate::model::engine::volume::KIND_BROKEN_LINK;
-use crate::model::engine::volume::{
-    DataSize, DataStamp, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
-};
-use crate::model::volume::is_bind;
 
 /// How long files are measured. The result is then marked as partial.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -44,7 +45,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If the file system does not respond, is not mounted yet, or cannot be read.
-    pub(crate) fn data_status(
+    pub fn data_status(
         &self,
         name: &str,
         measure: bool,
@@ -74,8 +75,8 @@ impl Runtime {
             let status = DataStatus { stamp, ..inspect(&path, measure)? };
             let version = with_version.then(|| data_version::read(&path)).flatten();
             let free_space = measure.then(|| find_free_space(&path)).flatten();
-            let real_path =
-                Some(mount_table::resolve(&path)).filter(|real| is_host_path && *real != path);
+            let real_path = Some(skep_archive::mounts::resolve(&path))
+                .filter(|real| is_host_path && *real != path);
             let real_path = real_path.map(|real| real.display().to_string()).unwrap_or_default();
             Ok(DataStatus {
                 real_path,

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK, S_IFMT};
 use ring::digest::{Context, SHA256};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::edits::DIRECTORY;
+use skep_model::engine::volume::DataVersion;
 
 use super::volume::to_wall;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::edits::DIRECTORY;
-use crate::model::engine::volume::DataVersion;
 
 /// A path with more bytes or entries has no version.
 const BYTES_MAX: u64 = 16 << 20;

@@ -7,11 +7,12 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
+use skep_base::io_error::if_exists;
+use skep_model::service::{ContainerSpec, Device};
+use skep_os::device_events::is_host_device;
+
 use super::bundle::DeviceNode;
 use super::error::{IoContext, RuntimeError};
-use crate::base::io_error::if_exists;
-use crate::host::os::device_events::is_host_device;
-use crate::model::service::{ContainerSpec, Device};
 
 /// Device nodes of one container. A task with more is rejected.
 const DEVICES_MAX: usize = 16_384;

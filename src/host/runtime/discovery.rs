@@ -6,6 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
+use skep_base::id::TaskId;
+use skep_base::shim_wire::{Exit, Phase, Reply, Request};
+use skep_base::time::Wall;
+use skep_os::poll;
+use skep_os::tree::remove_tree;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
@@ -15,11 +20,6 @@ use super::shim_client::{Received, ShimClient};
 use super::{
     DiscoveredState, DiscoveredTask, ExitRecord, Runtime, RuntimeConfig, TaskPaths, has_shim,
 };
-use crate::base::id::TaskId;
-use crate::base::shim_wire::{Exit, Phase, Reply, Request};
-use crate::base::time::Wall;
-use crate::host::os::poll;
-use crate::host::os::tree::remove_tree;
 
 /// The exit code of a container whose shim was lost.
 const LOST_EXIT_CODE: i32 = 255;

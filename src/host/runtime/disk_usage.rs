@@ -3,23 +3,24 @@
 
 use std::path::Path;
 
+use skep_base::id::TaskId;
+use skep_model::local_volume::{Volume, VolumeUsage};
+use skep_os::tree::remove_tree;
+
 use super::error::{IoContext, RuntimeError};
 use super::volume::is_user;
 use super::volume::size::total_bytes;
 use super::{Runtime, standard_files};
-use crate::base::id::TaskId;
-use crate::host::os::tree::remove_tree;
-use crate::model::local_volume::{Volume, VolumeUsage};
 
 impl Runtime {
     /// The size of the files that the container has created or changed.
-    pub(crate) fn writable_layer_bytes(&self, task: TaskId) -> u64 {
+    pub fn writable_layer_bytes(&self, task: TaskId) -> u64 {
         layer_bytes(&self.paths(task).upper())
     }
 
     /// Deletes the writable layer of a task that has terminated, and returns its size. Does nothing
     /// until the task has been cleaned, because the layer may be mounted until then.
-    pub(crate) fn remove_writable_layer(&self, task: TaskId) -> Result<u64, RuntimeError> {
+    pub fn remove_writable_layer(&self, task: TaskId) -> Result<u64, RuntimeError> {
         let paths = self.paths(task);
         if paths.exec.try_exists().context("stat", &paths.exec)? {
             return Ok(0);
@@ -30,7 +31,7 @@ impl Runtime {
     }
 
     /// Measures every volume.
-    pub(crate) fn volume_usage(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
+    pub fn volume_usage(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
         let users = self.volume_users()?;
         let measure = |volume: Volume| VolumeUsage {
             bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),

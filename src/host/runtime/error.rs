@@ -1,11 +1,12 @@
 //! Container runtime errors, with user-facing messages.
 
-pub(super) use crate::base::io_error::ignore_not_found;
-use crate::model::host_error::{ErrorKind, HostError};
-use crate::model::volume::argument;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
+
+pub(super) use skep_base::io_error::ignore_not_found;
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::volume::argument;
 
 /// How to get a newer runc. A distribution's own package may never reach a fixed release.
 pub(super) fn runc_advice() -> &'static str {
@@ -78,7 +79,7 @@ pub enum RuntimeError {
     },
     /// A claimed volume or bind source is missing or outdated.
     #[error("{}", .mismatch.explain(.name, "this node"))]
-    WrongData { name: String, mismatch: crate::model::volume_copy::Mismatch },
+    WrongData { name: String, mismatch: skep_model::volume_copy::Mismatch },
     /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
@@ -86,7 +87,7 @@ pub enum RuntimeError {
 
 impl From<RuntimeError> for HostError {
     fn from(error: RuntimeError) -> Self {
-        let text = crate::base::error_chain::format(&error);
+        let text = skep_base::error_chain::format(&error);
         let kind = match &error {
             RuntimeError::NoSuchVolume(_) => ErrorKind::NotFound,
             RuntimeError::VolumeInUse(_) => ErrorKind::Conflict,
@@ -140,7 +141,7 @@ impl RuntimeError {
     /// The message followed by its chain of causes.
     #[must_use]
     pub fn full_text(&self) -> String {
-        crate::base::error_chain::format(self)
+        skep_base::error_chain::format(self)
     }
 }
 

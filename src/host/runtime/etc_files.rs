@@ -11,10 +11,10 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use nix::libc::O_NONBLOCK;
+use skep_base::id::TaskId;
+use skep_base::io_error::ignore_not_found;
 
 use super::Runtime;
-use crate::base::id::TaskId;
-use crate::base::io_error::ignore_not_found;
 
 /// Separates the two texts in `NAME.generated`.
 const SEPARATOR: u8 = 0;
@@ -25,13 +25,13 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 impl Runtime {
     /// Sets the text of the container's `/etc/NAME`. Writes nothing if the file is up to date, was
     /// edited or does not exist. The caller serialises calls.
-    pub(crate) fn update_etc_file(&self, task: TaskId, name: &str, text: &str) -> io::Result<()> {
+    pub fn update_etc_file(&self, task: TaskId, name: &str, text: &str) -> io::Result<()> {
         let dir = self.paths(task).exec;
         ignore_not_found(update(&dir.join(name), &dir.join("bundle/config.json"), text.as_bytes()))
     }
 
     /// Resets the files of a shared network, in `dir`, to those that were generated for its owner.
-    pub(crate) fn share_etc_files(&self, owner: TaskId, dir: &Path) -> io::Result<()> {
+    pub fn share_etc_files(&self, owner: TaskId, dir: &Path) -> io::Result<()> {
         ["hosts", "hostname", "resolv.conf"].into_iter().try_for_each(|name| {
             let text = fs::read(self.paths(owner).exec.join(name))?;
             let file =

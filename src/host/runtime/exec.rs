@@ -21,14 +21,14 @@ use nix::fcntl::OFlag;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::{Value, json};
+use skep_base::exec_protocol::{ATTACH_SOCKET, DETACH, FAILED, PROCESS_FILE, STARTED};
+use skep_model::protocol::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
+use skep_os::entropy;
 
 use super::error::{IoContext, RuntimeError};
 use super::overlay::create_dir;
 use super::rootdir::RootDir;
 use super::{Runtime, bundle, caps, prepare};
-use crate::base::exec_protocol::{ATTACH_SOCKET, DETACH, FAILED, PROCESS_FILE, STARTED};
-use crate::host::os::entropy;
-use crate::model::protocol::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
 
 /// Timeout for `runc exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,7 +85,7 @@ pub struct ExitHandle {
 
 /// A chunk of output.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum OutputChunk {
+pub enum OutputChunk {
     /// From stdout or the terminal.
     Stdout(Vec<u8>),
     /// From stderr.
@@ -369,7 +369,7 @@ fn wait_for_start(control: &UnixStream) -> Result<Vec<OwnedFd>, ExecError> {
 
 impl Input {
     /// Writes to the process's stdin. Data is discarded once the process has closed it.
-    pub(crate) async fn write(&self, mut bytes: &[u8]) {
+    pub async fn write(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             match self.0.write_with(|mut file| file.write(bytes)).await {
                 Ok(count) => bytes = &bytes[count..],
@@ -381,7 +381,7 @@ impl Input {
 
 impl Terminal {
     /// Sets the window size.
-    pub(crate) fn resize(&self, window: WindowSize) {
+    pub fn resize(&self, window: WindowSize) {
         let WindowSize { rows, cols } = window;
         let size = Winsize { ws_row: rows, ws_col: cols, ws_xpixel: 0, ws_ypixel: 0 };
         log_err!(debug, tcsetwinsize(&*self.0, size), "cannot resize a terminal");
@@ -390,7 +390,7 @@ impl Terminal {
 
 impl Output {
     /// Returns the next chunk, or `None` when all streams are closed.
-    pub(crate) async fn next(&mut self) -> Option<OutputChunk> {
+    pub async fn next(&mut self) -> Option<OutputChunk> {
         while self.stdout.is_some() || self.stderr.is_some() {
             let (out, err) = (self.stdout.as_deref(), self.stderr.as_deref());
             let out = async { OutputChunk::Stdout(read(out).await) };
@@ -427,7 +427,7 @@ impl ExitHandle {
     }
 
     /// Detaches the process, so that it keeps running after this handle is dropped.
-    pub(crate) fn detach(&self) {
+    pub fn detach(&self) {
         let mut control = self.control.get_ref();
         let result = control.write_all(&[DETACH]);
         log_err!(debug, result, "cannot detach an exec process that has exited");
@@ -436,8 +436,9 @@ impl ExitHandle {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+
     use super::*;
-    use crate::base::id::TaskId;
 
     #[test]
     fn request_overrides_the_container_environment() {

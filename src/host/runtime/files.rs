@@ -10,11 +10,11 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
+use skep_model::protocol::delivery::TaskFile;
 
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
 use super::overlay::{create_dir, unmount};
-use crate::model::protocol::delivery::TaskFile;
 
 /// Writes `files` to a new tmpfs at `dir`, and returns their mounts.
 pub(super) fn write(dir: &Path, files: &[TaskFile]) -> Result<Vec<BindMount>, RuntimeError> {

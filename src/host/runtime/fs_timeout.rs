@@ -8,10 +8,10 @@ use std::sync::{Condvar, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
 
 use super::error::{IoContext, RuntimeError};
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
 
 /// How long a call may take before it counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(5);

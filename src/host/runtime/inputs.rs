@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::model::lease::ShimLease;
-use crate::model::protocol::delivery::TaskFile;
-use crate::model::service::{ContainerSpec, LogDriver, Resources};
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_model::lease::ShimLease;
+use skep_model::protocol::delivery::TaskFile;
+use skep_model::service::{ContainerSpec, LogDriver, Resources};
 
 /// The image layers and configuration that a container needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct ContainerInputs {
 impl ContainerInputs {
     /// The configured host name without the domain in `kernel.domainname`, or else the short task id.
     #[must_use]
-    pub(crate) fn hostname(&self, task: TaskId) -> String {
+    pub fn hostname(&self, task: TaskId) -> String {
         let name = &self.container.hostname;
         let domain = self.container.sysctls.get("kernel.domainname");
         let short = domain.and_then(|domain| name.strip_suffix(domain)?.strip_suffix('.'));
@@ -91,7 +91,7 @@ impl ContainerInputs {
     /// The program and its arguments: `Command` replaces the image's entrypoint and with it the
     /// image's command, `Args` replace the image's command.
     #[must_use]
-    pub(crate) fn argv(&self) -> Vec<String> {
+    pub fn argv(&self) -> Vec<String> {
         let (spec, image) = (&self.container, &self.image);
         let (head, tail) = match (spec.command.is_empty(), spec.args.is_empty()) {
             (true, true) => (&image.entrypoint, &image.cmd),
@@ -103,13 +103,13 @@ impl ContainerInputs {
 
     /// The configured user, or else the image's.
     #[must_use]
-    pub(crate) fn user(&self) -> &str {
+    pub fn user(&self) -> &str {
         if self.container.user.is_empty() { &self.image.user } else { &self.container.user }
     }
 
     /// The configured working directory, or else the image's, or else `/`.
     #[must_use]
-    pub(crate) fn workdir(&self) -> &str {
+    pub fn workdir(&self) -> &str {
         match (self.container.dir.as_str(), self.image.workdir.as_str()) {
             ("", "") => "/",
             ("", dir) | (dir, _) => dir,
@@ -118,7 +118,7 @@ impl ContainerInputs {
 
     /// The name of the signal that asks the container to stop.
     #[must_use]
-    pub(crate) fn stop_signal(&self) -> &str {
+    pub fn stop_signal(&self) -> &str {
         match (self.container.stop_signal.as_str(), self.image.stop_signal.as_str()) {
             ("", "") => "SIGTERM",
             ("", signal) | (signal, _) => signal,
@@ -128,7 +128,7 @@ impl ContainerInputs {
     /// The environment: Docker's base, the image's on top, the user's on top of that. A user's
     /// `NAME` without `=` takes the variable away.
     #[must_use]
-    pub(crate) fn env(&self, hostname: &str) -> Vec<String> {
+    pub fn env(&self, hostname: &str) -> Vec<String> {
         const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
         let mut env = vec![PATH.to_owned(), format!("HOSTNAME={hostname}")];
         if self.container.tty {

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use skep_base::shim_wire::{LEASE_ENDLESS, encode_lease};
+
 use super::Runtime;
 use super::error::{IoContext, RuntimeError};
-use crate::base::shim_wire::{LEASE_ENDLESS, encode_lease};
 
 #[derive(Debug)]
 pub(super) struct Lease {

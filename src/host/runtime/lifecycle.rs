@@ -3,15 +3,16 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use skep_base::id::TaskId;
+use skep_base::shim_wire::{Request, State};
+use skep_base::sync::Mutex;
+use skep_base::time::Wall;
+use skep_os::failpoint::{Point, hit};
+
 use super::error::{IoContext, RuntimeError};
 use super::orphan::{self, Orphan};
 use super::shim_client::{ShimClient, ShimResponse, is_final};
 use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
-use crate::base::id::TaskId;
-use crate::base::shim_wire::{Request, State};
-use crate::base::sync::Mutex;
-use crate::base::time::Wall;
-use crate::host::os::failpoint::{Point, hit};
 
 /// Timeout for querying a shim's state for display.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -31,7 +32,7 @@ impl Runtime {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    pub(crate) fn start_before(
+    pub fn start_before(
         &self,
         task: TaskId,
         deadline: Option<Instant>,
@@ -172,7 +173,7 @@ impl Runtime {
 
     /// When the container started. `None` if it has not, or if its shim does not respond promptly.
     #[must_use]
-    pub(crate) fn started_at(&self, task: TaskId) -> Option<Wall> {
+    pub fn started_at(&self, task: TaskId) -> Option<Wall> {
         let recorded = || Some(self.exit_record(task).ok()??.started);
         let live = query_state(&self.paths(task)).map(|state| Wall(state.started_us));
         live.or_else(recorded).filter(|started| started.0 != 0)
@@ -180,7 +181,7 @@ impl Runtime {
 
     /// The container's current log file.
     #[must_use]
-    pub(crate) fn log_path(&self, task: TaskId) -> PathBuf {
+    pub fn log_path(&self, task: TaskId) -> PathBuf {
         self.paths(task).log()
     }
 }

@@ -5,8 +5,9 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use skep_base::io_error::if_exists;
+
 use super::error::{IoContext, RuntimeError};
-use crate::base::io_error::if_exists;
 
 /// Chunk size of the backward search for the last lines.
 const CHUNK_BYTES: usize = 64 * 1024;

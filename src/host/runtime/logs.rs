@@ -9,19 +9,18 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use serde::Deserialize;
+use skep_base::id::TaskId;
+use skep_os::poll;
 
 use super::error::{IoContext, RuntimeError};
 use super::lifecycle::log_counts;
 use super::log_files::{LogSelector, list_log_files, open_log_file, open_tail};
 use super::{Runtime, TaskPaths};
-use crate::base::id::TaskId;
-use crate::host::os::poll;
 
 /// The longest entry that is read; the shim writes none as long as this.
 const ENTRY_BYTES_MAX: u64 = 256 * 1024;

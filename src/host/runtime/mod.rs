@@ -23,22 +23,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_channel::Receiver;
+use skep_base::id::TaskId;
+use skep_base::time::Wall;
 use smol::lock::Semaphore;
-
-use crate::base::id::TaskId;
-use crate::base::time::Wall;
 
 mod api_mounts;
 pub(crate) mod apparmor;
 mod bundle;
 mod caps;
-pub mod cgroup;
-pub(crate) mod container_fs;
+pub(crate) mod cgroup;
+pub mod container_fs;
 mod container_store;
 mod copyup;
 mod data_status;
 mod data_version;
-pub mod devices;
+pub(crate) mod devices;
 mod discovery;
 mod disk_usage;
 mod error;
@@ -46,7 +45,7 @@ mod etc_files;
 pub mod exec;
 mod files;
 mod fs_timeout;
-pub mod inputs;
+pub(crate) mod inputs;
 mod lease;
 mod lifecycle;
 mod log_files;
@@ -54,13 +53,13 @@ pub mod logs;
 mod mounts;
 mod orphan;
 mod overlay;
-pub(crate) mod pause;
-pub mod preflight;
+pub mod pause;
+pub(crate) mod preflight;
 mod prepare;
 mod probe;
 mod remove;
 mod rootdir;
-pub mod runc;
+pub(crate) mod runc;
 mod seccomp;
 mod shim_client;
 pub mod signals;
@@ -73,16 +72,16 @@ pub mod volume;
 mod volume_transfer;
 mod watch;
 
-pub(crate) use self::prepare::check_task_spec;
+use cgroup::Cgroups;
+use error::IoContext;
 pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
 pub use probe::ProbeResult;
-
-use cgroup::Cgroups;
-use error::IoContext;
 use runc::Runc;
 use volume::{Mounter, Volumes};
 use watch::Watcher;
+
+pub use self::prepare::check_task_spec;
 
 /// Timeout after which the shim kills `runc create`. Slow SD cards can stall for many seconds.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -177,7 +176,7 @@ pub struct Runtime {
     lease: lease::Lease,
     pauses: pause::Pauses,
     /// Held while a task joins or leaves a container.
-    container_links: crate::base::sync::Mutex<()>,
+    container_links: skep_base::sync::Mutex<()>,
     /// Limits how many health checks start concurrently.
     health_check_permits: Semaphore,
     seccomp_filters: probe::FilterCache,
@@ -292,7 +291,7 @@ impl Runtime {
             apparmor: apparmor::DefaultProfile::new(),
             masked: prepare::masked_cpu_paths(),
             has_recursive_read_only: mounts::supports_rro(),
-            files_hard: crate::host::os::process::nofile_hard_limit(),
+            files_hard: skep_os::process::nofile_hard_limit(),
             watcher,
             lease,
             pauses: pause::Pauses::default(),
@@ -308,7 +307,7 @@ impl Runtime {
 
     /// The version string that runc reports.
     #[must_use]
-    pub(crate) fn runc_version(&self) -> &str {
+    pub fn runc_version(&self) -> &str {
         &self.runc.version.text
     }
 
@@ -374,4 +373,4 @@ fn has_shim(paths: &TaskPaths) -> Result<bool, RuntimeError> {
 /// Capacity of the watcher's two channels. Senders wait when one is full.
 const EVENTS_MAX: usize = 1_024;
 
-type Shared<T> = Arc<crate::base::sync::Mutex<T>>;
+type Shared<T> = Arc<skep_base::sync::Mutex<T>>;

@@ -8,6 +8,9 @@ use nix::fcntl::OFlag;
 use nix::libc;
 use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
+use skep_base::collections::BTreeSet;
+use skep_base::id::TaskId;
+use skep_model::service::{Labels, Mount, MountKind, Propagation};
 
 use super::api_mounts::ApiMounts;
 use super::error::{IoContext, RuntimeError};
@@ -16,10 +19,6 @@ use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
 use super::subpath::Subpath;
 use super::volume::Volumes;
-use crate::base::collections::BTreeSet;
-use crate::base::id::TaskId;
-use crate::host::os::mount_table;
-use crate::model::service::{Labels, Mount, MountKind, Propagation};
 
 /// One mount of the bundle besides Docker's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -250,7 +249,7 @@ pub(super) fn supports_rro() -> bool {
 
 /// Fails with [`RuntimeError::NotMounted`] if `path` is on a file system in fstab that is missing.
 pub(super) fn require_mounted(path: &Path) -> Result<(), RuntimeError> {
-    match mount_table::missing_mount(path).context("read the mount tables for", path)? {
+    match skep_archive::mounts::missing_mount(path).context("read the mount tables for", path)? {
         Some(point) => Err(RuntimeError::NotMounted { point, path: path.to_owned() }),
         None => Ok(()),
     }

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{Flock, FlockArg};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
+use skep_base::id::TaskId;
+use skep_base::shim_wire::{OUTPUT_FIFOS, PID_FILE};
+use skep_base::time::Span;
 
 use super::cgroup::Cgroups;
 use super::error::{IoContext, RuntimeError};
 use super::runc::{self, RuncState};
 use super::{Runtime, RuntimeConfig, TaskPaths, signals};
-use crate::base::id::TaskId;
-use crate::base::shim_wire::{OUTPUT_FIFOS, PID_FILE};
-use crate::base::time::Span;
 
 /// Docker's default grace period.
 const GRACE_DEFAULT: Duration = Duration::from_secs(10);
@@ -134,11 +134,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When the file cannot be written.
-    pub(crate) fn record_grace(
-        &self,
-        task: TaskId,
-        grace: Option<Span>,
-    ) -> Result<(), RuntimeError> {
+    pub fn record_grace(&self, task: TaskId, grace: Option<Span>) -> Result<(), RuntimeError> {
         let path = self.paths(task).stop_grace();
         let text = grace.map(|grace| grace.0.to_string());
         let changed = text.filter(|text| !fs::read_to_string(&path).is_ok_and(|old| old == *text));

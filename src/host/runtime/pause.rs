@@ -22,14 +22,14 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::Value;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::sync::Mutex;
+use skep_model::volume::is_bind;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
 use super::{Runtime, volume};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::base::sync::Mutex;
-use crate::model::volume::is_bind;
 
 /// How long containers stay paused without a call of [`Pause::renew`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,7 +79,7 @@ pub(super) enum Mounts {
 
 /// Keeps the writers of a volume paused until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Pause<'a> {
+pub struct Pause<'a> {
     runtime: &'a Runtime,
     id: u64,
     data: Vec<String>,
@@ -89,7 +89,7 @@ pub(crate) struct Pause<'a> {
 
 /// Why a pause no longer guarantees that its volume is unchanged.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PauseError {
+pub enum PauseError {
     #[error(
         "task {0} was resumed early, because it was stopped or because the transfer stalled for \
          {seconds} s",
@@ -124,7 +124,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If a container cannot be frozen. The others are then thawed again.
-    pub(crate) fn pause_writers(&self, data: &[String]) -> Result<Pause<'_>, RuntimeError> {
+    pub fn pause_writers(&self, data: &[String]) -> Result<Pause<'_>, RuntimeError> {
         let mut state = self.pauses.0.lock();
         state.last_id += 1;
         let id = state.last_id;
@@ -167,14 +167,14 @@ impl Runtime {
     }
 
     /// Thaws a container so that it handles a signal, as `runc kill` does. Ends its pauses.
-    pub(crate) fn thaw(&self, task: TaskId) {
+    pub fn thaw(&self, task: TaskId) {
         let removed = ignore_not_found(fs::remove_file(self.user_marker(task)));
         log_err!(warn, removed, "task {task}: cannot resume it");
         self.thaw_locked(&mut self.pauses.0.lock(), task);
     }
 
     /// Freezes a container until [`Self::thaw`], also through a restart of the daemon.
-    pub(crate) fn pause_for_user(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub fn pause_for_user(&self, task: TaskId) -> Result<(), RuntimeError> {
         let marker = self.user_marker(task);
         let state = self.pauses.wait_while(&|it| it.entered.contains(&task));
         fs::write(&marker, "").context("write", &marker)?;
@@ -182,12 +182,12 @@ impl Runtime {
         self.cgroups.freeze(&task.to_string()).inspect_err(|_| self.thaw(task))
     }
 
-    pub(crate) fn is_paused_by_user(&self, task: TaskId) -> bool {
+    pub fn is_paused_by_user(&self, task: TaskId) -> bool {
         self.user_marker(task).exists() && self.cgroups.is_frozen(&task.to_string())
     }
 
     /// The tasks that the user paused at least `time` ago.
-    pub(crate) fn paused_for(&self, time: Duration) -> Vec<TaskId> {
+    pub fn paused_for(&self, time: Duration) -> Vec<TaskId> {
         let age = |task| self.user_marker(task).metadata().ok()?.modified().ok()?.elapsed().ok();
         let mut tasks = self.tasks().unwrap_or_default();
         tasks.retain(|task| age(*task) >= Some(time) && self.is_paused_by_user(*task));
@@ -233,7 +233,7 @@ impl Runtime {
 
     /// Runs a health check, unless the container is paused. Discards the result if a pause has
     /// lasted for most of the check, which may have failed for that reason.
-    pub(crate) fn unless_paused<T>(&self, task: TaskId, check: impl FnOnce() -> T) -> Option<T> {
+    pub fn unless_paused<T>(&self, task: TaskId, check: impl FnOnce() -> T) -> Option<T> {
         let (start, before) = (Instant::now(), self.pauses.0.lock().total);
         let result = (!self.is_paused(task)).then(check)?;
         let is_valid =
@@ -242,7 +242,7 @@ impl Runtime {
     }
 
     /// The tasks that have a container, and mount the volume writably.
-    pub(crate) fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
+    pub fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
         self.find_writers(data, Mounts::WithParents)
     }
 
@@ -315,7 +315,7 @@ impl Runtime {
 
 impl Pause<'_> {
     /// The paused tasks.
-    pub(crate) fn tasks(&self) -> &[TaskId] {
+    pub fn tasks(&self) -> &[TaskId] {
         &self.tasks
     }
 
@@ -323,7 +323,7 @@ impl Pause<'_> {
     ///
     /// # Errors
     /// If a container may have written to the volume since the pause began.
-    pub(crate) fn renew(&self) -> Result<(), PauseError> {
+    pub fn renew(&self) -> Result<(), PauseError> {
         let mut writers = self.runtime.running_writers(&self.data)?;
         let mut state = self.runtime.pauses.0.lock();
         for task in &self.tasks {

@@ -6,11 +6,11 @@ use std::thread;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use skep_os::tree;
 
 use super::error::{IoContext, RuntimeError};
 use super::overlay;
 use super::runc::{Runc, RuncVersion};
-use crate::host::os::tree;
 
 /// The version of the program runc that a daemon would use.
 ///

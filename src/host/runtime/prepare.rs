@@ -8,6 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use skep_base::exec_protocol::INIT_PATH;
+use skep_base::id::TaskId;
+use skep_base::shim_wire::{Phase, Request};
+use skep_base::units::parse_decimal_size;
+use skep_model::service::{LogDriver, MountKind};
+use skep_os::failpoint::{Point, hit};
+
 use super::api_mounts::ApiMounts;
 use super::bundle::{self, BundleInputs, HostFeatures};
 use super::cgroup::CgroupVersion;
@@ -22,12 +29,6 @@ use super::{
     CREATE_TIMEOUT, Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths, caps, has_shim, signals,
     try_lock, user,
 };
-use crate::base::exec_protocol::INIT_PATH;
-use crate::base::id::TaskId;
-use crate::base::shim_wire::{Phase, Request};
-use crate::base::units::parse_decimal_size;
-use crate::host::os::failpoint::{Point, hit};
-use crate::model::service::{LogDriver, MountKind};
 
 /// The longest `passwd` or `group` of an image that is read.
 const PASSWD_BYTES_MAX: u64 = 4 << 20;
@@ -375,7 +376,7 @@ struct LogOptions {
 }
 
 /// Checks the settings that otherwise fail only when a node prepares a task.
-pub(crate) fn check_task_spec(task: &crate::model::service::TaskSpec) -> Result<(), RuntimeError> {
+pub fn check_task_spec(task: &skep_model::service::TaskSpec) -> Result<(), RuntimeError> {
     let container = &task.container;
     caps::bounding(&container.cap_add, &container.cap_drop, u64::MAX)?;
     for limit in &container.ulimits {
@@ -442,8 +443,9 @@ pub(super) fn masked_cpu_paths() -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::service::{Labels, Mount};
+
     use super::*;
-    use crate::model::service::{Labels, Mount};
 
     #[test]
     fn logs_are_limited_by_default() {

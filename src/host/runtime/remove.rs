@@ -4,6 +4,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
 use nix::unistd::Pid;
+use skep_base::collections::BTreeSet;
+use skep_base::id::TaskId;
+use skep_base::shim_wire::Request;
+use skep_os::disk::{Disk as _, HostDisk, is_full};
+use skep_os::failpoint::{Point, hit};
+use skep_os::tree::remove_tree;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
@@ -11,12 +17,6 @@ use super::overlay::{is_mounted, unmount};
 use super::shim_client::{ShimClient, is_final};
 use super::volume::{self, VolumeUser, is_user};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
-use crate::base::collections::BTreeSet;
-use crate::base::id::TaskId;
-use crate::base::shim_wire::Request;
-use crate::host::disk::{Disk as _, HostDisk, is_full};
-use crate::host::os::failpoint::{Point, hit};
-use crate::host::os::tree::remove_tree;
 
 impl Runtime {
     /// Kills the container and removes its processes, cgroup and mounts. Leaves the log, the exit
@@ -95,7 +95,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When volumes or tasks cannot be listed.
-    pub(crate) fn unused_volumes(&self) -> Result<BTreeSet<String>, RuntimeError> {
+    pub fn unused_volumes(&self) -> Result<BTreeSet<String>, RuntimeError> {
         let users = self.volume_users()?;
         let mut names: BTreeSet<_> =
             self.volumes.list()?.into_iter().map(|volume| volume.name).collect();

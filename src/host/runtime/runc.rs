@@ -8,10 +8,10 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use nix::unistd::Pid;
+use skep_os::child::{self, ChildError};
 
 use super::error::{IoContext, RuntimeError, runc_advice};
 use super::prepare::PATH;
-use crate::host::os::child::{self, ChildError};
 
 /// Timeout for runc commands issued by the daemon.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);

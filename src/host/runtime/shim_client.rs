@@ -12,9 +12,9 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, send, socket,
 };
 use nix::sys::stat::Mode;
+use skep_base::shim_wire::{PACKET_BYTES_MAX, Phase, Reply, Request, State, VERSION};
 
 use super::error::RuntimeError;
-use crate::base::shim_wire::{PACKET_BYTES_MAX, Phase, Reply, Request, State, VERSION};
 
 /// A connection to one shim.
 #[derive(Debug)]
@@ -168,8 +168,9 @@ pub(super) fn is_final(state: &State) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use nix::sys::socket::socketpair;
+
+    use super::*;
 
     /// A short-lived container and its shim can exit before the daemon checks on the start.
     #[test]

@@ -10,7 +10,7 @@ const RT_MAX: i32 = 64;
 ///
 /// # Errors
 /// When there is no such signal.
-pub(crate) fn parse(text: &str) -> Result<i32, RuntimeError> {
+pub fn parse(text: &str) -> Result<i32, RuntimeError> {
     let invalid = || RuntimeError::Spec(format!("invalid signal: {text}"));
     if let Ok(value) = text.parse::<i32>() {
         return Some(value).filter(|n| (1..=RT_MAX).contains(n)).ok_or_else(invalid);

@@ -8,12 +8,14 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use skep_archive::mounts::Mounted;
+use skep_base::id::TaskId;
+use skep_base::shim_wire::Phase;
+use skep_model::service::{Mount, MountKind};
+use skep_os::mount_table;
+
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, fs_timeout};
-use crate::base::id::TaskId;
-use crate::base::shim_wire::Phase;
-use crate::host::os::mount_table::{self, Mounted};
-use crate::model::service::{Mount, MountKind};
 
 /// Records the files that the binds among `mounts` name. Call it before the container is created.
 pub(super) fn record(paths: &TaskPaths, mounts: &[Mount]) -> Result<(), RuntimeError> {
@@ -38,7 +40,7 @@ fn entry(source: &str) -> Result<String, RuntimeError> {
 
 impl Runtime {
     /// Replaces the container if it has not started and one of its bind sources is another file now.
-    pub(crate) fn refresh_binds(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub fn refresh_binds(&self, task: TaskId) -> Result<(), RuntimeError> {
         let paths = self.paths(task);
         let path = paths.bind_sources();
         let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
@@ -59,7 +61,7 @@ impl Runtime {
     }
 
     /// The file systems in fstab, apart from the root, that have the task's binds and volumes.
-    pub(crate) fn disks_of(&self, task: TaskId) -> Result<Vec<Mounted>, RuntimeError> {
+    pub fn disks_of(&self, task: TaskId) -> Result<Vec<Mounted>, RuntimeError> {
         let (paths, path) = (self.paths(task), self.paths(task).bind_sources());
         let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
         let binds =

@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg, OFlag};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use skep_base::id::TaskId;
 
 use super::container_fs::ContainerFs;
 use super::error::{IoContext, RuntimeError};
@@ -23,7 +24,6 @@ use super::overlay::{create_dir, is_mounted, mount_root};
 use super::prepare::{resolve_user, volume_names};
 use super::rootdir::RootDir;
 use super::{ContainerInputs, Runtime};
-use crate::base::id::TaskId;
 
 /// How long a start or a copy waits for another copy. A start is then retried.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ impl Runtime {
     }
 
     /// Checks the data as a start does, so that a copy never reaches an outdated volume.
-    pub(crate) fn stopped_fs(
+    pub fn stopped_fs(
         &self,
         task: TaskId,
         inputs: &ContainerInputs,

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat};
+use skep_archive::descriptor_path;
+use skep_model::service::{Mount, MountKind};
 
 use super::copyup::{self, Source};
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
 use super::rootdir::RootDir;
-use crate::archive::descriptor_path;
-use crate::model::service::{Mount, MountKind};
 
 /// A path inside a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,23 +2,24 @@
 
 use std::os::unix::net::UnixStream;
 
+use skep_base::id::{ClusterId, TaskId};
+use skep_model::volume::is_bind;
+use skep_transfer::Request;
+
 use super::error::RuntimeError;
 use super::orphan::Orphan;
 use super::pause::Mounts;
 use super::volume::{Tasks, is_user};
 use super::{Runtime, has_shim};
-use crate::base::id::{ClusterId, TaskId};
-use crate::host::transfer::Request;
-use crate::model::volume::is_bind;
 
 impl Runtime {
     /// Renames the superseded copies of bind sources. Returns a warning for each one that stays.
-    pub(crate) fn set_superseded_aside(&self) -> Vec<String> {
+    pub fn set_superseded_aside(&self) -> Vec<String> {
         self.volumes.set_superseded_aside(self)
     }
 
     /// Serves one request of a manager that moves a volume. Returns the request if it succeeded.
-    pub(crate) fn serve_volume_transfer(
+    pub fn serve_volume_transfer(
         &self,
         socket: &UnixStream,
         cluster: ClusterId,

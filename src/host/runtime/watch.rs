@@ -12,14 +12,14 @@ use std::time::{Duration, Instant};
 use async_channel::{Receiver, Sender, bounded};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use skep_base::id::TaskId;
+use skep_base::shim_wire::{Phase, Reply, Request};
 
 use super::discovery::read_exit;
 use super::error::{IoContext, RuntimeError};
 use super::orphan::Orphan;
 use super::shim_client::{Received, ShimClient};
 use super::{EVENTS_MAX, ExitEvent, ExitRecord, RuntimeConfig, Shared, TaskPaths, has_shim};
-use crate::base::id::TaskId;
-use crate::base::shim_wire::{Phase, Reply, Request};
 
 /// Retry interval for a shim that does not accept connections.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);

@@ -14,22 +14,21 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
-
-use crate::base::io_error::ignore_not_found;
-use crate::base::sync::Mutex;
-use crate::host::disk::FileError;
-use crate::host::disk::sealed::{Sealed, Secret};
-use crate::host::disk::state_file;
-use crate::host::disk::state_file::StateFileError;
-use crate::model::encoding::wire::Kind;
-use crate::model::protocol::delivery::{Content, Contents, Key};
+use skep_base::encoding::wire::Kind;
+use skep_base::io_error::ignore_not_found;
+use skep_base::sync::Mutex;
+use skep_model::protocol::delivery::{Content, Contents, Key};
+use skep_os::disk::FileError;
+use skep_os::disk::sealed::{Sealed, Secret};
+use skep_os::disk::state_file;
+use skep_os::disk::state_file::StateFileError;
 
 const VERSION: u16 = 1;
 const PURPOSE: &[u8] = b"skep sealed copy 1";
 
 /// The copies of one node.
 #[derive(Debug)]
-pub(crate) struct SealedCopies {
+pub struct SealedCopies {
     directory: PathBuf,
     key_file: PathBuf,
     /// What the disk should hold, until it does.
@@ -41,7 +40,7 @@ pub(crate) struct SealedCopies {
 impl SealedCopies {
     /// Performs no I/O.
     #[must_use]
-    pub(crate) fn new(data_root: &Path) -> Self {
+    pub fn new(data_root: &Path) -> Self {
         Self {
             directory: data_root.join("sealed"),
             key_file: data_root.join("node/sealed.key"),
@@ -52,7 +51,7 @@ impl SealedCopies {
 
     /// Reads the copies. Deletes those that cannot be read, which a manager will send again.
     #[must_use]
-    pub(crate) fn load(&self) -> Contents {
+    pub fn load(&self) -> Contents {
         let mut written = self.written.lock();
         written.clear();
         let secret = self.read_secret().ok().flatten();
@@ -72,12 +71,12 @@ impl SealedCopies {
     }
 
     /// Sets what the next [`flush`](Self::flush) puts on the disk. Never waits for I/O.
-    pub(crate) fn set(&self, contents: Contents) {
+    pub fn set(&self, contents: Contents) {
         *self.pending.lock() = Some(contents);
     }
 
     /// Makes the disk match the last [`set`](Self::set). After a failure, the next call tries again.
-    pub(crate) fn flush(&self) {
+    pub fn flush(&self) {
         let mut written = self.written.lock();
         let Some(desired) = self.pending.lock().take() else { return };
         if let Err(err) = self.reconcile(&mut written, &desired) {
@@ -94,7 +93,7 @@ impl SealedCopies {
     ///
     /// # Errors
     /// When a file cannot be removed.
-    pub(crate) fn clear(&self) -> Result<(), StateFileError> {
+    pub fn clear(&self) -> Result<(), StateFileError> {
         let mut written = self.written.lock();
         *self.pending.lock() = None;
         self.remove_all(&mut written)
@@ -143,7 +142,7 @@ impl SealedCopies {
         let parent = self.directory.parent().unwrap_or(&self.directory);
         let created = DirBuilder::new().mode(0o700).create(&self.directory);
         created
-            .and_then(|()| crate::host::disk::sync_dir(parent))
+            .and_then(|()| skep_os::disk::sync_dir(parent))
             .map_err(|err| FileError::new("create", &self.directory, err))?;
         let secret = Secret::generate();
         state_file::write(&self.key_file, Kind::SEALED_KEY, VERSION, secret.bytes())?;
@@ -180,8 +179,9 @@ fn read_copy(path: &Path, secret: &Secret) -> Option<(Key, Content)> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::{ConfigId, SecretId};
+
     use super::*;
-    use crate::base::id::{ConfigId, SecretId};
 
     fn contents() -> Contents {
         let long_name = format!("example.org/{}", "a".repeat(243));
@@ -199,8 +199,8 @@ mod tests {
         let text = encode_plaintext(&key, &content, Path::new("")).unwrap();
         let sealed = Secret::new([7; 32]).seal_with([0x22; 32], PURPOSE, b"", &text);
         let frames = [
-            crate::model::encoding::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
-            crate::model::encoding::wire::encode(Kind::SEALED_COPY, VERSION, &sealed, 1_024),
+            skep_base::encoding::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
+            skep_base::encoding::wire::encode(Kind::SEALED_COPY, VERSION, &sealed, 1_024),
         ];
         let hex =
             |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();

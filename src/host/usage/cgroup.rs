@@ -1,9 +1,10 @@
 //! Parses the accounting files of one cgroup. A hybrid host has the files of version 1.
 
-use super::kernel_file::{field, number, ticks_to_nanos};
-use crate::model::engine::stats::{
+use skep_model::engine::stats::{
     BlkioEntry, BlkioStats, CpuStats, CpuUsage, MemoryStats, PidsStats, ThrottlingData,
 };
+
+use super::kernel_file::{field, number, ticks_to_nanos};
 
 /// The files of one cgroup.
 pub(super) struct Cgroup<F> {

@@ -5,20 +5,21 @@
 
 use std::path::Path;
 
+use skep_base::id::TaskId;
+use skep_model::engine::stats::{CpuStats, MemoryStats, Stats};
+use skep_model::engine::usage::ContainerUsage;
+use skep_model::process::Process;
+use skep_os::clock;
+
 use super::cgroup::Cgroup;
 use super::process::{self};
 use super::{kernel_file, network, node};
-use crate::base::id::TaskId;
-use crate::host::os::clock;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::cgroup::{CgroupVersion, Cgroups};
-use crate::model::engine::stats::{CpuStats, MemoryStats, Stats};
-use crate::model::engine::usage::ContainerUsage;
-use crate::model::process::Process;
+use crate::runtime::Runtime;
+use crate::runtime::cgroup::{CgroupVersion, Cgroups};
 
 /// Reads the usage of one container.
 #[derive(Debug)]
-pub(crate) struct ContainerReader<'a> {
+pub struct ContainerReader<'a> {
     cgroups: &'a Cgroups,
     id: String,
     /// The container's init process.
@@ -26,13 +27,13 @@ pub(crate) struct ContainerReader<'a> {
 }
 
 impl<'a> ContainerReader<'a> {
-    pub(crate) fn new(runtime: &'a Runtime, task: TaskId, pid: u32) -> Self {
+    pub fn new(runtime: &'a Runtime, task: TaskId, pid: u32) -> Self {
         Self { cgroups: runtime.cgroups(), id: task.to_string(), pid }
     }
 
     /// The totals, without a name. Reads far fewer files than [`stats`](Self::stats). `None` if the
     /// container has exited.
-    pub(crate) fn usage(&self, node_memory: u64) -> Option<ContainerUsage> {
+    pub fn usage(&self, node_memory: u64) -> Option<ContainerUsage> {
         let cgroup = self.cgroup();
         let interfaces = network::interfaces(self.pid);
         let (block_read, block_write) = cgroup.block_bytes();
@@ -54,7 +55,7 @@ impl<'a> ContainerReader<'a> {
 
     /// Docker's statistics, without the container's identity and the previous sample. `None` if the
     /// container has exited.
-    pub(crate) fn stats(&self, node_memory: u64) -> Option<Stats> {
+    pub fn stats(&self, node_memory: u64) -> Option<Stats> {
         let cgroup = self.cgroup();
         // Clients divide one CPU counter by the other, so read them back to back.
         let (host, cpu) = (node::cpu_times(), cgroup.cpu());
@@ -79,7 +80,7 @@ impl<'a> ContainerReader<'a> {
     }
 
     /// The container's processes, ordered by PID.
-    pub(crate) fn processes(&self) -> Vec<Process> {
+    pub fn processes(&self) -> Vec<Process> {
         process::list(&self.cgroups.pids(&self.id))
     }
 

@@ -5,14 +5,15 @@
 
 use std::path::Path;
 
+use skep_base::id::TaskId;
+
 use super::cgroup::Cgroup;
 use super::kernel_file::{field, read};
 use super::node::meminfo_bytes;
-use crate::base::id::TaskId;
-use crate::host::runtime::cgroup::{CgroupVersion, Cgroups};
+use crate::runtime::cgroup::{CgroupVersion, Cgroups};
 
 /// The bytes that a task's processes use.
-pub(crate) fn of_task(cgroups: &Cgroups, task: TaskId) -> u64 {
+pub fn of_task(cgroups: &Cgroups, task: TaskId) -> u64 {
     let pids = cgroups.pids(&task.to_string());
     of_processes(pids.iter().map(|pid| read(format!("/proc/{pid}/status"))))
 }
@@ -31,7 +32,7 @@ fn of_processes(statuses: impl Iterator<Item = String>) -> u64 {
 
 /// The total and the available bytes for tasks: the machine's, or less if a cgroup above the tasks
 /// has a limit, as in a system container.
-pub(crate) fn of_node(cgroups: &Cgroups) -> (u64, u64) {
+pub fn of_node(cgroups: &Cgroups) -> (u64, u64) {
     let meminfo = read("/proc/meminfo");
     let machine = (meminfo_bytes(&meminfo, "MemTotal:"), meminfo_bytes(&meminfo, "MemAvailable:"));
     let file = cgroups.file("", "memory.stat");

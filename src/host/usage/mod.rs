@@ -6,9 +6,9 @@
 mod cgroup;
 mod container;
 mod kernel_file;
-pub(crate) mod memory;
+pub mod memory;
 mod network;
 pub mod node;
-pub mod process;
+pub(crate) mod process;
 
-pub(crate) use container::ContainerReader;
+pub use container::ContainerReader;

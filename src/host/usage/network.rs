@@ -2,9 +2,10 @@
 
 use std::fs;
 
+use skep_base::collections::BTreeMap;
+use skep_model::engine::stats::NetworkStats;
+
 use super::kernel_file::{number, read};
-use crate::base::collections::BTreeMap;
-use crate::model::engine::stats::NetworkStats;
 
 /// The counters of the interfaces that `pid` sees. Empty if it uses the host's network, whose
 /// traffic cannot be attributed to one container.

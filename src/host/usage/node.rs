@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::statvfs::statvfs;
+use skep_model::engine::usage::{NodeUsage, Usage};
+use skep_os::clock;
 
 use super::kernel_file::{field, number, read, ticks_to_nanos};
-use crate::host::os::clock;
-use crate::model::engine::usage::{NodeUsage, Usage};
 
 /// Substrings of the names of thermal zones and hwmon drivers that measure the CPU.
 const CPU_SENSORS: [&str; 5] = ["cpu", "soc", "x86_pkg_temp", "coretemp", "k10temp"];
@@ -21,7 +21,7 @@ pub(super) struct CpuTimes {
 }
 
 /// The node's current usage, without containers.
-pub(crate) fn usage(data_root: &Path) -> Usage {
+pub fn usage(data_root: &Path) -> Usage {
     let (cpu, meminfo) = (cpu_times(), read("/proc/meminfo"));
     let (disk_total, disk_available) = disk_space(data_root);
     let node = NodeUsage {
@@ -65,7 +65,7 @@ pub(super) fn meminfo_bytes(meminfo: &str, key: &str) -> u64 {
 
 /// Total and available bytes of the file system that holds `path`.
 #[allow(clippy::useless_conversion, reason = "the fields have 32 bits on some targets")]
-pub(crate) fn disk_space(path: &Path) -> (u64, u64) {
+pub fn disk_space(path: &Path) -> (u64, u64) {
     let Ok(stat) = statvfs(path) else { return (0, 0) };
     let bytes = |blocks: u64| blocks.saturating_mul(u64::from(stat.fragment_size()));
     (bytes(stat.blocks().into()), bytes(stat.blocks_available().into()))

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use skep_model::process::Process;
+
 use super::kernel_file::{number, pages_to_bytes, read, ticks_to_nanos};
 use super::node;
-use crate::model::process::Process;
 
 /// Longer command lines are truncated.
 const COMMAND_LINE_CHARS_MAX: usize = 4096;

@@ -4,9 +4,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::model::network::Network;
-use crate::model::service::{LABEL_RESERVED_ADDRESSES, Service, ServiceSpec};
-use crate::model::task::{Address, Task};
+use skep_model::network::Network;
+use skep_model::service::{LABEL_RESERVED_ADDRESSES, Service, ServiceSpec};
+use skep_model::task::{Address, Task};
 
 /// Checks that the spec's fixed addresses are in their subnets, and that no other service has one.
 pub(crate) fn check<'a>(

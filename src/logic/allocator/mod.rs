@@ -15,14 +15,15 @@ pub mod subnets;
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, ServiceId};
+use skep_model::container;
+use skep_model::network::{GWBRIDGE, Network};
+use skep_model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
+use skep_model::task::{Address, Task, TaskState};
+
 use super::store::Store;
 use super::worker::EPHEMERAL_PORTS;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, ServiceId};
-use crate::model::container;
-use crate::model::network::{GWBRIDGE, Network};
-use crate::model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
-use crate::model::task::{Address, Task, TaskState};
 
 /// First and last port that are picked when the user names none (Docker's range).
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -35,7 +36,7 @@ const RESERVED_AT_START: u32 = 1;
 
 /// Why a port cannot be allocated. `Display` matches swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PortError {
+pub(crate) enum PortError {
     /// Another service holds it.
     #[error("port '{port}' is already in use by service '{name}' ({id}) as {kind}")]
     Taken {
@@ -55,7 +56,7 @@ pub enum PortError {
 ///
 /// # Errors
 /// When a port is taken by another service, or none is left to pick.
-pub fn ports(
+pub(crate) fn ports(
     store: &Store,
     spec: &ServiceSpec,
     id: ServiceId,
@@ -176,7 +177,7 @@ fn host_port_conflict(store: &Store, port: &Port, id: ServiceId) -> Option<PortE
 
 /// Why an address cannot be allocated. `Display` is used in the task's status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AddressError {
+pub(crate) enum AddressError {
     /// The network has no free address.
     #[error("no address is free in network {0}")]
     Exhausted(String),
@@ -222,7 +223,7 @@ pub(crate) fn network_for<'a>(
 ///
 /// # Errors
 /// If a network is missing or exhausted. The task is then unchanged.
-pub fn addresses(
+pub(crate) fn addresses(
     store: &Store,
     picker: &mut AddressPicker,
     task: &mut Task,
@@ -250,7 +251,7 @@ pub fn addresses(
 ///
 /// # Errors
 /// When a network is missing or has no free address.
-pub fn vips(
+pub(crate) fn vips(
     store: &Store,
     picker: &mut AddressPicker,
     service: &Service,
@@ -290,7 +291,7 @@ fn allocate_per_network(
 
 /// Picks addresses for one batch of changes, remembering its own picks.
 #[derive(Clone, Debug, Default)]
-pub struct AddressPicker {
+pub(crate) struct AddressPicker {
     /// Where each network's search resumes, so that a batch neither picks an address twice nor
     /// rescans.
     next: BTreeMap<NetworkId, u32>,
@@ -300,7 +301,7 @@ pub struct AddressPicker {
 
 impl AddressPicker {
     /// The lowest free address of the network; `None` when there is none.
-    pub fn pick(&mut self, store: &Store, network: &Network) -> Option<Address> {
+    pub(crate) fn pick(&mut self, store: &Store, network: &Network) -> Option<Address> {
         let range = network.range.unwrap_or(network.subnet);
         let range_start = u32::from(range.base).checked_sub(u32::from(network.subnet.base))?;
         let first = self.next.get(&network.id).copied();

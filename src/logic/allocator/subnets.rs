@@ -9,10 +9,11 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::logic::store::Store;
-use crate::model::network::{Network, Subnet, WIDE_PREFIX_MAX};
-use crate::model::node::Node;
-use crate::model::task::Task;
+use skep_model::network::{Network, Subnet, WIDE_PREFIX_MAX};
+use skep_model::node::Node;
+use skep_model::task::Task;
+
+use crate::store::Store;
 
 const fn block(a: u8, b: u8, prefix: u8) -> Subnet {
     Subnet { base: Ipv4Addr::new(a, b, 0, 0), prefix }
@@ -140,9 +141,10 @@ pub(crate) fn route_holder(store: &Store, block: Subnet) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::object::Object;
+
     use super::*;
-    use crate::logic::fixture;
-    use crate::model::object::Object;
+    use crate::fixture;
 
     fn subnet(text: &str) -> Subnet {
         text.strip_suffix("/32").map_or_else(
@@ -221,8 +223,8 @@ mod tests {
         node.description.hostname = "pi".to_owned();
         node.description.routes = vec![subnet("10.0.1.7/32")];
         let mut task = fixture::task(1, 1);
-        let (network, address) = (crate::base::id::NetworkId::new(77), [10, 0, 2, 5].into());
-        task.addresses = vec![crate::model::task::Address { network, address }];
+        let (network, address) = (skep_base::id::NetworkId::new(77), [10, 0, 2, 5].into());
+        task.addresses = vec![skep_model::task::Address { network, address }];
         let mut objects = vec![
             Object::Cluster(Box::new(cluster)),
             Object::Node(Box::new(node)),

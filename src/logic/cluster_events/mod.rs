@@ -11,19 +11,20 @@
 #[cfg(test)]
 mod tests;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::logic::store::{Feed, Store, Stored};
-use crate::model::event::{Event, Kind, Scope};
-use crate::model::node::{Node, NodeState};
-use crate::model::object::ObjectId;
-use crate::model::service::{Mode, Service};
-use crate::model::task::{Task, TaskState};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::event::{Event, Kind, Scope};
+use skep_model::node::{Node, NodeState};
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::service::{Mode, Service};
+use skep_model::task::{Task, TaskState};
+
+use crate::store::{Feed, Store};
 
 /// The current state of a manager.
-#[expect(missing_debug_implementations, reason = "holds a closure")]
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     pub store: &'a Store,
     pub feed: &'a Feed,
     /// The last index of the Raft log, committed or not.
@@ -35,7 +36,7 @@ pub struct Context<'a> {
 /// The cluster state at the last poll. It is kept without a subscriber too, because `since` replays
 /// earlier events. The objects are shared with the store.
 #[derive(Debug)]
-pub struct ClusterEvents {
+pub(crate) struct ClusterEvents {
     local: NodeId,
     /// The last index of the log at startup. `None` once the manager has caught up.
     replay_until: Option<u64>,
@@ -48,13 +49,13 @@ pub struct ClusterEvents {
 
 impl ClusterEvents {
     /// Creates the state for the manager on node `local`, which is about to start.
-    pub fn new(local: NodeId) -> Self {
+    pub(crate) fn new(local: NodeId) -> Self {
         let (objects, states) = (BTreeMap::new(), BTreeMap::new());
         Self { local, replay_until: Some(u64::MAX), index: 0, objects, states, leader: None }
     }
 
     /// Returns the events since the previous call.
-    pub fn poll(&mut self, cx: Context<'_>) -> Vec<Event> {
+    pub(crate) fn poll(&mut self, cx: Context<'_>) -> Vec<Event> {
         let mut events = Vec::new();
         if let Some(until) = self.replay_until {
             // A new leader may truncate the log.

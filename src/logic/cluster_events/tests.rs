@@ -1,15 +1,16 @@
 //! Writes entries to a store and checks the derived events.
 
+use skep_base::id::SecretId;
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry};
+use skep_model::node::{Availability, Role};
+use skep_model::object::Object;
+use skep_model::payload::Secret;
+use skep_model::service::{UpdateState, UpdateStatus};
+
 use super::*;
-use crate::base::id::SecretId;
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::store::INTERNAL_REQUEST;
-use crate::model::entry::{Change, Entry};
-use crate::model::node::{Availability, Role};
-use crate::model::object::Object;
-use crate::model::payload::Secret;
-use crate::model::service::{UpdateState, UpdateStatus};
+use crate::fixture;
+use crate::store::INTERNAL_REQUEST;
 
 const LOCAL: NodeId = NodeId::new(1);
 const OTHER: NodeId = NodeId::new(2);

@@ -3,22 +3,24 @@
 use std::cell::OnceCell;
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::name::Name;
+use skep_model::node::{Availability, NodeDescription, NodeState};
+use skep_model::object::Stored;
+use skep_model::project_record::{self, ProjectRecord};
+use skep_model::resource::Resource;
+use skep_model::service::{Labels, Service, ServiceSpec};
+use skep_model::standby::Standby;
+use skep_model::task::Task;
+use skep_model::volume::{Claim, NodeVolume, is_bind};
+use skep_model::volume_copy::LEVEL;
+use skep_model::volume_move::VolumeMove;
+
 use super::{LocalData, VolumeRecord, local_data, mounted_names};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::logic::manager::io::View;
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::{Store, Stored};
-use crate::model::name::Name;
-use crate::model::node::{Availability, NodeDescription, NodeState};
-use crate::model::project_record::{self, ProjectRecord};
-use crate::model::resource::Resource;
-use crate::model::service::{Labels, Service, ServiceSpec};
-use crate::model::standby::Standby;
-use crate::model::task::Task;
-use crate::model::volume::{Claim, NodeVolume, is_bind};
-use crate::model::volume_copy::LEVEL;
-use crate::model::volume_move::VolumeMove;
+use crate::manager::io::View;
+use crate::scheduler::NodeTable;
+use crate::store::Store;
 
 #[derive(Debug)]
 pub struct Catalog<'a> {

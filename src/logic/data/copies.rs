@@ -1,15 +1,16 @@
 //! The copies of a volume or bind source: which exist, whether the claimed one is safe to use, and
 //! how the claims pass from one to another.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::local_data::contains;
+use skep_model::node::Node;
+use skep_model::standby;
+use skep_model::volume::{argument, describe, is_bind};
+use skep_model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
+use skep_model::volume_move::Phase;
+
 use super::{Catalog, VolumeRecord, writes_data_to};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::model::local_data::contains;
-use crate::model::node::Node;
-use crate::model::standby;
-use crate::model::volume::{argument, describe, is_bind};
-use crate::model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
-use crate::model::volume_move::Phase;
 
 impl Catalog<'_> {
     /// The nodes with a copy that the user has not given up. A host path is a copy only once a
@@ -61,7 +62,7 @@ impl Catalog<'_> {
 
     /// How the user brings data from one node to another, or to any.
     #[must_use]
-    pub fn relocation(&self, name: &str, from: NodeId, to: Option<NodeId>) -> String {
+    pub(crate) fn relocation(&self, name: &str, from: NodeId, to: Option<NodeId>) -> String {
         let (is_lost, data) = (self.is_gone(from), argument(name));
         let mut standbys = self.standbys().iter().filter(|it| it.can_replace(name));
         let standby = standbys.find(|standby| {
@@ -240,9 +241,10 @@ fn newer_copy<'a>(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::volume::{Claim, NodeVolume};
+
     use super::*;
-    use crate::logic::fixture;
-    use crate::model::volume::{Claim, NodeVolume};
+    use crate::fixture;
 
     /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
     /// has a released copy of generation `other`, and the store has issued generation 2.
@@ -261,7 +263,7 @@ mod tests {
         let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
         let claimed =
             ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1, ..<_>::default() };
-        let record = VolumeRecord::from(crate::logic::data::RecordFields {
+        let record = VolumeRecord::from(crate::data::RecordFields {
             claims: vec![Claim { service, node: id, node_name, provisional: None }],
             copies: [(id, claimed)].into(),
             released: [nodes[1].id].into(),

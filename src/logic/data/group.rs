@@ -6,18 +6,19 @@
 //! A tool that mounts the folders of other projects, as in `/opt/stacks`, takes them along if it
 //! moves. They do not take it along, and so do not join each other through it.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::compose_labels::CONFIG_FILES;
+use skep_model::local_data::{LABEL_NAMESPACE, contains, overlaps, parse_volume_name};
+use skep_model::node::Availability;
+use skep_model::service::{Mode, Service, ServiceSpec};
+use skep_model::task::Task;
+use skep_model::volume::{Claim, describe, is_bind};
+use skep_model::volume_move::GROUP_MAX;
+
 use super::sources::shared_data;
 use super::{Catalog, image_volumes, local_data, named_mounts};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::scheduler::{check_fit, meets_constraints};
-use crate::model::compose_labels::CONFIG_FILES;
-use crate::model::local_data::{LABEL_NAMESPACE, contains, overlaps, parse_volume_name};
-use crate::model::node::Availability;
-use crate::model::service::{Mode, Service, ServiceSpec};
-use crate::model::task::Task;
-use crate::model::volume::{Claim, describe, is_bind};
-use crate::model::volume_move::GROUP_MAX;
+use crate::scheduler::{check_fit, meets_constraints};
 
 /// A longer number in a name is not taken for a slot.
 const SLOT_DIGITS_MAX: usize = 7;

@@ -1,15 +1,16 @@
 //! Finds the volumes that keep the paths which an image declares as `VOLUME`.
 //!
 //! The leader does not read images. A node creates such a volume for the slot's first task and
-//! reports it ([`crate::model::local_data`]). The leader then adds the mount to the slot's tasks,
+//! reports it ([`skep_model::local_data`]). The leader then adds the mount to the slot's tasks,
 //! but not to the service's spec, and from there on it is claimed like any named volume.
 
-use super::{Catalog, LocalData, has_started, named_mounts, sample_task};
-use crate::model::local_data::{
+use skep_model::local_data::{
     LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, parse_volume_name, path_volume_name,
 };
-use crate::model::service::{Mode, Service, ServiceSpec};
-use crate::model::task::Task;
+use skep_model::service::{Mode, Service, ServiceSpec};
+use skep_model::task::Task;
+
+use super::{Catalog, LocalData, has_started, named_mounts, sample_task};
 
 /// Whether the service keeps the paths that its image declares: it is a single replica of a stack.
 pub(crate) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {

@@ -11,15 +11,16 @@
 //! group too. Services that their constraints place apart each have their own copy. If releases
 //! split a group that shares a tmpfs, the status names the move that reunites it.
 
+use skep_base::id::NodeId;
+use skep_model::local_data::{DataLabels, LABEL_PINNED_NODE};
+use skep_model::name::Name;
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::{Service, ServiceSpec};
+use skep_model::task::Task;
+use skep_model::volume::{self, Claim, argument};
+
 use super::{Catalog, Group, LocalData, image_volumes};
-use crate::base::id::NodeId;
-use crate::logic::orchestrator::satisfies_constraints;
-use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE};
-use crate::model::name::Name;
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::{Service, ServiceSpec};
-use crate::model::task::Task;
-use crate::model::volume::{self, Claim, argument};
+use crate::orchestrator::satisfies_constraints;
 
 /// The nodes that have data which a task needs. The task may run only on one of them.
 #[derive(Debug)]

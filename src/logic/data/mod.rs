@@ -23,8 +23,11 @@ mod sources;
 pub use self::catalog::Catalog;
 pub(crate) use self::copies::copy_problem;
 pub(crate) use self::group::{Group, Member, all_slots, is_finished_run, slots_for, uses_copy};
-pub use self::record::{RecordFields, VolumeRecord};
-pub use self::sources::{LocalData, local_data, sample_task};
+#[cfg(test)]
+pub(crate) use self::record::RecordFields;
+pub use self::record::VolumeRecord;
+pub use self::sources::sample_task;
+pub(crate) use self::sources::{LocalData, local_data};
 pub(crate) use self::sources::{
     NamedMount, exclusive_volume, follows_group, has_started, mounted_names, named_mounts,
     writes_data_to,

@@ -3,14 +3,13 @@
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, TaskId};
-use crate::model::encoding::schema::Since;
-use crate::model::encoding::wire::{self, Kind, WireError};
-use crate::model::node::Node;
-use crate::model::volume::{CLAIMS_MAX, Claim, NodeVolume};
-use crate::model::volume_copy::{ClaimedCopy, Stamp};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::schema::Since;
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::{NodeId, TaskId};
+use skep_model::node::Node;
+use skep_model::volume::{CLAIMS_MAX, Claim, NodeVolume};
+use skep_model::volume_copy::{ClaimedCopy, Stamp};
 
 const RECORD_BYTES_MAX: usize = 256 << 10;
 const VERSION: u16 = 1;
@@ -80,12 +79,12 @@ impl VolumeRecord {
     /// Whether a restore found that the claim's node no longer has the volume. Tasks then wait
     /// until the user releases the claim or the node reports the volume again.
     #[must_use]
-    pub fn is_missing(&self, claim: &Claim) -> bool {
+    pub(crate) fn is_missing(&self, claim: &Claim) -> bool {
         self.released.contains(&claim.node)
     }
 
     /// Replaces a service's claim. If the record is full, the service follows the others.
-    pub fn claim(&mut self, service: &str, node: &Node, provisional: Option<TaskId>) {
+    pub(crate) fn claim(&mut self, service: &str, node: &Node, provisional: Option<TaskId>) {
         self.drop_claims(|claim| claim.service == service);
         if self.claims.len() < CLAIMS_MAX {
             let (service, node_name) = (service.to_owned(), node.display_name());
@@ -95,17 +94,17 @@ impl VolumeRecord {
     }
 
     /// Makes provisional claims permanent, because their tasks may have written.
-    pub fn confirm(&mut self, matches: impl Fn(&Claim) -> bool) {
+    pub(crate) fn confirm(&mut self, matches: impl Fn(&Claim) -> bool) {
         self.0.claims.iter_mut().filter(|it| matches(it)).for_each(|it| it.provisional = None);
     }
 
     /// Drops claims that protect no data.
-    pub fn drop_claims(&mut self, matches: impl Fn(&Claim) -> bool) {
+    pub(crate) fn drop_claims(&mut self, matches: impl Fn(&Claim) -> bool) {
         self.0.claims.retain(|claim| !matches(claim));
     }
 
     /// Gives the claims on `from` to `to`, for a move, a promotion or the user's choice.
-    pub fn transfer(&mut self, from: NodeId, to: NodeId, to_name: &str) {
+    pub(crate) fn transfer(&mut self, from: NodeId, to: NodeId, to_name: &str) {
         for claim in self.0.claims.iter_mut().filter(|claim| claim.node == from) {
             (claim.node, claim.node_name, claim.provisional) = (to, to_name.to_owned(), None);
         }
@@ -114,78 +113,78 @@ impl VolumeRecord {
     }
 
     /// Gives up a node's copy, with the claims on it.
-    pub fn release(&mut self, node: NodeId) {
+    pub(crate) fn release(&mut self, node: NodeId) {
         self.drop_claims(|claim| claim.node == node);
         self.0.copies.remove(&node);
         self.0.released.insert(node);
     }
 
     /// Has a node set its released copy of a written bind source aside.
-    pub fn supersede(&mut self, node: NodeId) {
+    pub(crate) fn supersede(&mut self, node: NodeId) {
         if self.is_written && self.is_released(node) {
             self.0.superseded.insert(node);
         }
     }
 
     /// Records that a claimed node lacks the volume ([`Self::is_missing`]).
-    pub fn mark_missing(&mut self, node: NodeId) {
+    pub(crate) fn mark_missing(&mut self, node: NodeId) {
         self.0.released.insert(node);
     }
 
     /// Undoes [`Self::release`], [`Self::supersede`] and [`Self::mark_missing`] for these nodes.
-    pub fn reinstate(&mut self, matches: impl Fn(NodeId) -> bool) {
+    pub(crate) fn reinstate(&mut self, matches: impl Fn(NodeId) -> bool) {
         self.0.released.retain(|node| !matches(*node));
         self.0.superseded.retain(|node| !matches(*node));
     }
 
     /// Requires the copy with this stamp on a node, and has the node store `generation` with it.
-    pub fn require_copy(&mut self, node: NodeId, stamp: Stamp, generation: u64) {
+    pub(crate) fn require_copy(&mut self, node: NodeId, stamp: Stamp, generation: u64) {
         self.0.copies.insert(node, ClaimedCopy { stamp, generation, ..<_>::default() });
         self.observe_generation(generation);
     }
 
     /// Requires the copy with this stamp on a node, and gives it the next generation.
-    pub fn issue_generation(&mut self, node: NodeId, stamp: Stamp) {
+    pub(crate) fn issue_generation(&mut self, node: NodeId, stamp: Stamp) {
         self.require_copy(node, stamp, self.generation.max(stamp.generation).saturating_add(1));
     }
 
     /// Requires a bind source to exist on a node, until the node reports its stamp.
-    pub fn require_path(&mut self, node: NodeId) {
+    pub(crate) fn require_path(&mut self, node: NodeId) {
         self.0.copies.entry(node).or_default();
     }
 
     /// Stops requiring a certain copy on these nodes. A claim takes the next one that is reported.
-    pub fn forget_copies(&mut self, matches: impl Fn(NodeId) -> bool) {
+    pub(crate) fn forget_copies(&mut self, matches: impl Fn(NodeId) -> bool) {
         self.0.copies.retain(|node, _| !matches(*node));
     }
 
     /// Makes the next generation higher than one that a node has.
-    pub fn observe_generation(&mut self, generation: u64) {
+    pub(crate) fn observe_generation(&mut self, generation: u64) {
         self.0.generation = self.generation.max(generation);
     }
 
     /// Records a generation that was issued at a time which the store has lost.
-    pub fn observe_lost_generation(&mut self, generation: u64) {
+    pub(crate) fn observe_lost_generation(&mut self, generation: u64) {
         self.0.lost_generation = self.lost_generation.max(generation);
     }
 
-    pub const fn set_chosen_at(&mut self, index: u64) {
+    pub(crate) const fn set_chosen_at(&mut self, index: u64) {
         self.0.chosen_at = index;
     }
 
-    pub const fn set_written(&mut self, is_written: bool) {
+    pub(crate) const fn set_written(&mut self, is_written: bool) {
         self.0.is_written = is_written;
     }
 
     /// Records the image's path that the volume keeps, unless one is known.
-    pub fn observe_image_path(&mut self, path: &str) {
+    pub(crate) fn observe_image_path(&mut self, path: &str) {
         if self.image_path.is_empty() {
             path.clone_into(&mut self.0.image_path);
         }
     }
 
     /// Follows what a claimed node reports: a first copy, a raised generation, or a removal.
-    pub fn follow_report(&mut self, node: &Node, copy: Option<&NodeVolume>) {
+    pub(crate) fn follow_report(&mut self, node: &Node, copy: Option<&NodeVolume>) {
         let (found, removed) = (copy.map(|it| it.stamp), &node.description.removed_copies);
         self.0.copies.retain(|id, it| *id != node.id || !it.was_removed(found, removed));
         let Some(NodeVolume { stamp, image_path, .. }) = copy else { return };
@@ -205,7 +204,7 @@ impl VolumeRecord {
     /// Forgets data that has neither a claim nor a copy. An old disk image may bring a copy back,
     /// which must not outrank new data of that name. A first generation cannot, so it is forgotten
     /// if the user has just removed the data.
-    pub fn forget_data(&mut self, was_removed: bool) {
+    pub(crate) fn forget_data(&mut self, was_removed: bool) {
         (self.0.image_path, self.0.is_written, self.0.chosen_at) = (String::new(), false, 0);
         if was_removed && self.generation == 1 {
             (self.0.generation, self.0.lost_generation) = (0, 0);
@@ -216,7 +215,7 @@ impl VolumeRecord {
     ///
     /// # Errors
     /// When the record is too large.
-    pub fn encode(&self) -> Result<Vec<u8>, WireError> {
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, WireError> {
         wire::encode(Kind::VOLUME_RECORD, VERSION, &self.0, RECORD_BYTES_MAX)
     }
 
@@ -255,7 +254,7 @@ mod tests {
         });
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../../tests/data/wire/volume-record-1.hex"]
+        expect_test::expect_file!["../../../tests/data/wire/volume-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(VolumeRecord::decode(&bytes), Ok(record));
     }

@@ -1,16 +1,17 @@
 //! How a service uses its local data: which volumes and bind sources pin its tasks, and which allow
 //! one writer.
 
-use crate::base::id::{NodeId, TaskId};
-use crate::logic::orchestrator::status;
-use crate::logic::template::{self, Context};
-use crate::model::host_path::is_configuration_file;
-use crate::model::kind::ServiceKind;
-use crate::model::local_data::DataLabels;
-use crate::model::node::NodeDescription;
-use crate::model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
+use skep_base::id::{NodeId, TaskId};
+use skep_model::host_path::is_configuration_file;
+use skep_model::kind::ServiceKind;
+use skep_model::local_data::DataLabels;
+use skep_model::node::NodeDescription;
+use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
+
+use crate::orchestrator::status;
+use crate::template::{self, Context};
 
 /// Which tasks of a service see the same data under a volume name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
 
 /// A volume or bind source that pins a task to the node that has it.
 #[derive(Clone, Debug)]
-pub struct LocalData {
+pub(crate) struct LocalData {
     /// The name of its record.
     pub name: String,
     /// False for a volume that the task only reads. Such a task follows the claims of others.
@@ -64,7 +65,7 @@ pub struct LocalData {
 
 /// The local data of a task whose service has this spec.
 #[must_use]
-pub fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
+pub(crate) fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
     let volumes = named_mounts(&task.spec).filter(|mount| mount.pins(spec.mode));
     let mut data: Vec<_> = volumes
         .map(|mount| LocalData { name: mount.name_for(task), makes_claim: mount.is_writable() })
@@ -237,7 +238,7 @@ impl NamedMount<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::fixture;
+    use crate::fixture;
 
     #[test]
     fn a_global_service_belongs_to_no_group() {

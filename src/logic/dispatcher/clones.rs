@@ -6,9 +6,9 @@
 
 use std::net::IpAddr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
 
 /// How long a node's addresses are remembered after its last address conflict.
 const HISTORY_TTL: Span = Span::from_secs(60);

@@ -2,18 +2,20 @@
 
 use std::net::SocketAddr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::logic::manager::io::{Command, Fence, Report};
-use crate::logic::manager::{self, Manager};
-use crate::logic::restore::ReturningNode;
-use crate::logic::security::trust::TrustRecord;
-use crate::logic::worker;
-use crate::model::node::{NodeDescription, Role};
-use crate::model::protocol::peer::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+use skep_model::cluster::Fence;
+use skep_model::node::{NodeDescription, Role};
+use skep_model::protocol::peer::{
     CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
 };
+
+use crate::manager::io::{Command, Report};
+use crate::manager::{self, Manager};
+use crate::restore::ReturningNode;
+use crate::security::trust::TrustRecord;
+use crate::worker;
 
 /// Identifies one session. A node's next session has a different number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +26,7 @@ pub struct SessionId {
 
 /// The state that the dispatcher reads but does not own.
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     pub manager: &'a Manager,
     /// `None` until the store has the cluster's CA.
     pub trust: Option<&'a TrustRecord>,

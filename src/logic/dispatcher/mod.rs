@@ -15,25 +15,26 @@ mod task_log;
 
 use std::net::SocketAddr;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::address::{advertised_or_source, stored_address};
+use skep_model::node::{NodeState, Role};
+use skep_model::protocol::peer::{
+    CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
+};
+
 use self::clones::CloneDetector;
 use self::io::{Context, Input, Output, SessionId, SessionRequest};
 use self::node_log::NodeLog;
 use self::session::Session;
 use self::task_log::TaskLog;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::failure_detector::{FailureDetector, PING_INTERVAL};
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, Input as ManagerInput};
-use crate::logic::restore::{self, ReturningNode};
-use crate::logic::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
-use crate::logic::worker;
-use crate::model::address::{advertised_or_source, stored_address};
-use crate::model::node::{NodeState, Role};
-use crate::model::protocol::peer::{
-    CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
-};
+use crate::failure_detector::{FailureDetector, PING_INTERVAL};
+use crate::manager::Manager;
+use crate::manager::io::{Command, Input as ManagerInput};
+use crate::restore::{self, ReturningNode};
+use crate::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
+use crate::worker;
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the
 /// managers' current addresses.
@@ -78,7 +79,7 @@ pub struct Dispatcher {
 impl Dispatcher {
     /// Creates the dispatcher of node `local`, whose manager has just become the leader.
     #[must_use]
-    pub fn new(local: NodeId, manager: &Manager) -> Self {
+    pub(crate) fn new(local: NodeId, manager: &Manager) -> Self {
         Self {
             local,
             sessions: BTreeMap::new(),
@@ -101,7 +102,7 @@ impl Dispatcher {
     }
 
     /// Handles one input.
-    pub fn step(&mut self, now: Time, input: Input, cx: Context<'_>, out: &mut Vec<Output>) {
+    pub(crate) fn step(&mut self, now: Time, input: Input, cx: Context<'_>, out: &mut Vec<Output>) {
         match input {
             Input::Open(request) if cx.manager.needs_merge(request.id.node, request.fence) => {
                 defer_until_merged(*request, out);
@@ -173,7 +174,7 @@ impl Dispatcher {
 
     /// When [`Input::Tick`] is next due.
     #[must_use]
-    pub fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let heartbeat = (self.sole_manager == Some(false)).then_some(self.next_heartbeat);
         let probe = self.detector.nodes_to_probe(now).next().map(|_| self.next_probe);
         let announce = self.has_missing_nodes().then_some(self.next_announcement);
@@ -184,18 +185,18 @@ impl Dispatcher {
     }
 
     /// The certificate with which each connected node opened its session.
-    pub fn certificates(&self) -> impl Iterator<Item = (NodeId, CertificateId)> {
+    pub(crate) fn certificates(&self) -> impl Iterator<Item = (NodeId, CertificateId)> {
         self.sessions.iter().map(|(node, session)| (*node, session.certificate))
     }
 
     /// The `host:port` of a node that has a session.
     #[must_use]
-    pub fn address_of(&self, node: NodeId) -> Option<&str> {
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<&str> {
         self.sessions.get(&node).map(|session| session.address.as_str())
     }
 
     /// Logs what happened to nodes and tasks. Call it when the manager has processed its inputs.
-    pub fn log_changes(&mut self, now: Time, manager: &Manager) {
+    pub(crate) fn log_changes(&mut self, now: Time, manager: &Manager) {
         let is_down = |node| manager.node_state(node) == NodeState::Down;
         let nodes = self.node_log.lines(now, manager);
         let tasks = self.task_log.lines(now, manager.store(), manager.feed(), is_down);
@@ -437,7 +438,7 @@ impl Dispatcher {
 
 /// Whether the cluster has no other manager, not even one that is being promoted.
 #[must_use]
-pub fn is_sole_manager(manager: &Manager) -> bool {
+pub(crate) fn is_sole_manager(manager: &Manager) -> bool {
     let members = manager.raft().members();
     members.voters.len() == 1
         && members.learners.is_empty()

@@ -1,13 +1,13 @@
 //! The leader's log lines about the state of nodes.
 
 use log::Level;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::CloseReason;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::logic::manager::Manager;
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::CloseReason;
+use crate::manager::Manager;
 
 /// The state changes that are still to be logged.
 #[derive(Debug, Default)]

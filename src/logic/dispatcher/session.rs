@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use skep_base::time::{Span, Time};
+use skep_model::address::{advertised_or_source, host_of};
+use skep_model::node::{Node, NodeDescription, Role};
+use skep_model::protocol::peer::{CertificateId, SessionUpdate};
+
 use super::io::{Output, SessionId, SessionRequest};
-use crate::base::time::{Span, Time};
-use crate::logic::manager::io::Command;
-use crate::model::address::{advertised_or_source, host_of};
-use crate::model::node::{Node, NodeDescription, Role};
-use crate::model::protocol::peer::{CertificateId, SessionUpdate};
+use crate::manager::io::Command;
 
 /// Delay before repeating a renewal request to a node whose role changed.
 const ROLE_RENEWAL_INTERVAL: Span = Span::from_secs(5);

@@ -1,15 +1,16 @@
 //! The leader's log lines about tasks that failed or moved, derived from the store's change feed.
 
 use log::Level;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, ServiceId};
+use skep_base::time::{Span, Time};
+use skep_model::node::{Availability, Node};
+use skep_model::object::Stored;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume_move::VolumeMove;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, ServiceId};
-use crate::base::time::{Span, Time};
-use crate::logic::store::{Feed, Store, Stored};
-use crate::logic::volume_moves::mounted_volume;
-use crate::model::node::{Availability, Node};
-use crate::model::task::{Task, TaskState};
-use crate::model::volume_move::VolumeMove;
+use crate::store::{Feed, Store};
+use crate::volume_moves::mounted_volume;
 
 /// Within one window, a slot gets one failure line and one move line per node.
 const WINDOW: Span = Span::from_secs(60);
@@ -171,14 +172,15 @@ fn movement(store: &Store, old: &Task, new: &Task, is_down: impl Fn(NodeId) -> b
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+    use skep_base::time::Wall;
+    use skep_model::entry::{Change, Entry};
+    use skep_model::fixture as sample;
+    use skep_model::name::Name;
+    use skep_model::object::Object;
+
     use super::*;
-    use crate::base::id::TaskId;
-    use crate::base::time::Wall;
-    use crate::logic::store::INTERNAL_REQUEST;
-    use crate::model::entry::{Change, Entry};
-    use crate::model::fixture as sample;
-    use crate::model::name::Name;
-    use crate::model::object::Object;
+    use crate::store::INTERNAL_REQUEST;
 
     /// Node 1 is down, node 2 is drained, nodes 3 and 4 are ready.
     struct Cluster {

@@ -6,7 +6,7 @@
 //! - After [`MISSED_PROBES_MAX`] probes without a response, or a release, it becomes a
 //!   **candidate** and broadcasts [`CLAIMS`] claims. It returns to standby on a response, or on a
 //!   claim with a lower rank. Timeouts count probes, so a stalled standby does not take over.
-//!   Late responses raise the number of probes for some minutes ([`crate::logic::jitter`]).
+//!   Late responses raise the number of probes for some minutes ([`skep_base::jitter`]).
 //! - The **holder** adds the address with a short lifetime, renews it and announces it.
 //!
 //! A standby that has lost the holder may itself be cut off. Its announcements would then divert the
@@ -20,10 +20,10 @@
 //! persists the setting, so the address returns after all nodes reboot without a manager. A
 //! disconnected node keeps the old setting until it reaches the leader.
 
-use crate::base::time::{Span, Time};
-use crate::logic::jitter::Gaps;
-use crate::model::floating_ip::Mac;
-use crate::model::protocol::arp::{BROADCAST, Kind, Packet, Rank};
+use skep_base::jitter::Gaps;
+use skep_base::time::{Span, Time};
+use skep_model::floating_ip::Mac;
+use skep_model::protocol::arp::{BROADCAST, Kind, Packet, Rank};
 
 #[cfg(test)]
 mod tests;

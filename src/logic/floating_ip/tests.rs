@@ -3,9 +3,10 @@
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
+use skep_base::jitter::WINDOW;
+use skep_base::rng::Rng;
+
 use super::*;
-use crate::base::rng::Rng;
-use crate::logic::jitter::WINDOW;
 
 const STEP: Span = Span::from_millis(10);
 const FOREIGN: Mac = [9; 6];

@@ -1,15 +1,16 @@
 //! A manager's part of image collection: which of a node's images the cluster still needs.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::logic::manager::io::View;
-use crate::model::compose_labels::PROJECT;
-use crate::model::image::collection::{ImageNames, ImageUses};
-use crate::model::image::digest::Digest;
-use crate::model::image::inventory::{HeldImage, Inventory};
-use crate::model::image::reference::Reference;
-use crate::model::project_record::ProjectRecord;
-use crate::model::update_labels::PREVIOUS_IMAGE;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_model::compose_labels::PROJECT;
+use skep_model::image::collection::{ImageNames, ImageUses};
+use skep_model::image::digest::Digest;
+use skep_model::image::inventory::{HeldImage, Inventory};
+use skep_model::image::reference::Reference;
+use skep_model::project_record::ProjectRecord;
+use skep_model::update_labels::PREVIOUS_IMAGE;
+
+use crate::manager::io::View;
 
 /// The IDs of the `images` that the current or previous spec of a service refers to, and of
 /// those without a tag that a project needs after `down`. With a tag, only disk pressure removes them.

@@ -15,12 +15,12 @@ mod tests;
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::ServiceId;
-use crate::base::units::human_size_3;
-use crate::model::image::collection::{DiskSpace, ImageUses, LocalImage};
-use crate::model::image::digest::Digest;
-use crate::model::task::Task;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::ServiceId;
+use skep_base::units::human_size_3;
+use skep_model::image::collection::{DiskSpace, ImageUses, LocalImage};
+use skep_model::image::digest::Digest;
+use skep_model::task::Task;
 
 /// Collection starts when less than a tenth of the disk, or this many bytes if that is less, is
 /// free beyond the reserve. It stops at twice that.

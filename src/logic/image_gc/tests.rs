@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_model::image::collection::ImageNames;
+use skep_model::image::inventory::{HeldImage, Inventory};
+use skep_model::node::Platform;
+use skep_model::task::TaskState;
+
 use super::*;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::manager::io::View;
-use crate::model::image::collection::ImageNames;
-use crate::model::image::inventory::{HeldImage, Inventory};
-use crate::model::node::Platform;
-use crate::model::task::TaskState;
+use crate::fixture;
+use crate::manager::io::View;
 
 fn digest(letter: char) -> Digest {
     Digest([u8::try_from(letter).unwrap(); 32])

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, ServiceId};
+use skep_model::image::digest::Digest;
+use skep_model::image::inventory::{HeldImage, Inventory};
+use skep_model::image::reference::Reference;
+use skep_model::node::{NodeState, Platform};
+use skep_model::task::TaskState;
+
 use super::Survey;
-use crate::base::id::{NodeId, ServiceId};
-use crate::logic::fixture;
-use crate::logic::manager::io::View;
-use crate::model::image::digest::Digest;
-use crate::model::image::inventory::{HeldImage, Inventory};
-use crate::model::image::reference::Reference;
-use crate::model::node::{NodeState, Platform};
-use crate::model::task::TaskState;
+use crate::fixture;
+use crate::manager::io::View;
 
 pub(super) fn platform(arch: &str) -> Platform {
     Platform { os: "linux".to_owned(), arch: arch.to_owned(), variant: String::new() }
@@ -31,10 +32,10 @@ pub(super) fn view(architectures: &[&str]) -> View {
 
 /// Adds a service with a running task on each of `nodes`.
 pub(super) fn add_service(view: &mut View, id: u128, image: &str, nodes: &[u128]) {
-    let mut service = crate::model::fixture::service();
+    let mut service = skep_model::fixture::service();
     (service.id, service.spec) = (ServiceId::new(id), fixture::spec("app", image, 1));
     for node in nodes {
-        let mut task = crate::model::fixture::task();
+        let mut task = skep_model::fixture::task();
         (task.service, task.node) = (service.id, Some(NodeId::new(*node)));
         (task.desired, task.status.state) = (TaskState::Running, TaskState::Running);
         task.spec = service.spec.task.clone();

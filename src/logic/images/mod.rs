@@ -13,13 +13,14 @@ pub mod standby;
 pub mod tags;
 pub mod turns;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::image::inventory::{HeldImage, Inventory};
+use skep_model::image::reference::Reference;
+use skep_model::node::Node;
+
 use super::manager::io::View;
 use super::scheduler::can_run;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::model::image::inventory::{HeldImage, Inventory};
-use crate::model::image::reference::Reference;
-use crate::model::node::Node;
 
 /// The images of each node that responded.
 pub type Survey = BTreeMap<NodeId, Inventory>;

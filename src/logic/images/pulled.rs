@@ -4,11 +4,12 @@
 //! **Invariant:** a service keeps its image unless a manager has a newer one under the tag, or one
 //! that the registry confirms. A worker's copy never replaces the image of a service.
 
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
+use skep_model::service::Service;
+
 use super::{ImageCopy, Survey, copies};
-use crate::logic::manager::io::View;
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
-use crate::model::service::Service;
+use crate::manager::io::View;
 
 /// The pulled copies that apply to one service.
 #[derive(Debug, Default)]
@@ -78,9 +79,10 @@ pub(super) fn pin_of(service: &Service, tag: &Reference) -> Option<Digest> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::image::inventory::HeldImage;
+
     use super::*;
-    use crate::logic::images::fixture::{add_service, image, survey, view};
-    use crate::model::image::inventory::HeldImage;
+    use crate::images::fixture::{add_service, image, survey, view};
 
     #[test]
     fn a_tag_means_its_newest_pulled_copy_and_never_an_older_one() {

@@ -7,15 +7,16 @@
 
 use std::cmp::Reverse;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::image::reference::Reference;
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::service::{Mode, Service};
+use skep_model::task::TaskState;
+
 use super::{Survey, copies};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::manager::io::View;
-use crate::logic::scheduler::{has_devices, meets_constraints, supports_platform};
-use crate::model::image::reference::Reference;
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::{Mode, Service};
-use crate::model::task::TaskState;
+use crate::manager::io::View;
+use crate::scheduler::{has_devices, meets_constraints, supports_platform};
 
 /// The number of eligible nodes that should have an image.
 const COPIES: usize = 2;
@@ -49,7 +50,7 @@ pub enum Plan {
 
 /// Whether the node may be given a task of the service, apart from its load and state.
 #[must_use]
-pub fn is_eligible(service: &Service, node: &Node) -> bool {
+pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
     let task = &service.spec.task;
     node.spec.availability == Availability::Active
         && meets_constraints(node, task)
@@ -121,9 +122,10 @@ pub fn plan(view: &View, survey: &Survey, need: &Need) -> Plan {
 mod tests {
     use std::sync::Arc;
 
+    use skep_model::image::inventory::HeldImage;
+
     use super::*;
-    use crate::logic::images::fixture::{add_service, image, survey, view};
-    use crate::model::image::inventory::HeldImage;
+    use crate::images::fixture::{add_service, image, survey, view};
 
     /// The plan for a service on `n1`, after `change`. `n4` has another architecture.
     fn plan_after(change: impl Fn(&mut View, &mut Survey)) -> Option<Plan> {

@@ -3,12 +3,13 @@
 //! **Invariant:** a worker's copy is used only for a tag that no manager has, only if all workers
 //! agree, and never in place of the image that a service already has under that tag.
 
+use skep_base::id::{NodeId, ServiceId};
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
+use skep_model::image::tag_record::TagRecord;
+
 use super::{ImageCopy, Survey, copies};
-use crate::base::id::{NodeId, ServiceId};
-use crate::logic::manager::io::View;
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
-use crate::model::image::tag_record::TagRecord;
+use crate::manager::io::View;
 
 /// The feature level of the first release whose nodes fetch images from each other.
 pub(super) const LEVEL: u32 = 5;
@@ -244,11 +245,12 @@ pub fn retain_readable(view: &View, copies: &mut Vec<ImageCopy<'_>>, name: &str,
 mod tests {
     use std::sync::Arc;
 
+    use skep_base::id::ResourceId;
+    use skep_model::image::inventory::HeldImage;
+    use skep_model::resource::Resource;
+
     use super::*;
-    use crate::base::id::ResourceId;
-    use crate::logic::images::fixture::{add_service, image, platform, survey, view};
-    use crate::model::image::inventory::HeldImage;
-    use crate::model::resource::Resource;
+    use crate::images::fixture::{add_service, image, platform, survey, view};
 
     fn untagged(version: u8) -> HeldImage {
         HeldImage { tags: Vec::new(), ..image(version) }

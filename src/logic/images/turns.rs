@@ -4,11 +4,12 @@
 //! serves [`READERS_PER_COPY`] nodes at a time, so the copies multiply and no link is overloaded.
 //! A node stops waiting for a turn that makes no progress.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::node::{Node, Platform};
+
 use super::ImageCopy;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::model::node::{Node, Platform};
 
 /// How many nodes may fetch at once for each copy that exists.
 const READERS_PER_COPY: usize = 2;
@@ -133,8 +134,8 @@ impl Turns {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::images::fixture::{image, view};
-    use crate::logic::manager::io::View;
+    use crate::images::fixture::{image, view};
+    use crate::manager::io::View;
 
     fn at(secs: u64) -> Time {
         Time(0) + Span::from_secs(secs)
@@ -155,7 +156,7 @@ mod tests {
                 admitted.extend(turns.admit(at(0), &mut waiter, &copies).ok().zip(Some(waiter)));
             }
             let first = |(it, _): &(Admission, _)| it.sources.first().copied();
-            let sources: crate::base::collections::BTreeSet<_> =
+            let sources: skep_base::collections::BTreeSet<_> =
                 admitted.iter().filter_map(first).collect();
             rounds.push((admitted.len(), sources.len()));
             for (admission, waiter) in admitted {

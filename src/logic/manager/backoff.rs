@@ -4,11 +4,12 @@
 //! would keep them down for as long again. The leader does not know who depends on whom, so every
 //! service that backs off tries again when a node returns, or when a task starts after a long wait.
 
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Span, Time, Wall};
+use skep_model::node::NodeState;
+use skep_model::task::TaskState;
+
 use super::LeaderState;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Span, Time, Wall};
-use crate::model::node::NodeState;
-use crate::model::task::TaskState;
 
 /// A shorter outage causes no long backoff. Ignoring it keeps a weak Wi-Fi link from speeding up an
 /// unrelated crash loop.

@@ -1,24 +1,25 @@
 //! Bootstraps a cluster, and forces a new one after quorum is permanently lost.
 
+use skep_base::id::NetworkId;
+use skep_base::time::{Now, Time};
+use skep_model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
+use skep_model::entry::{Change, Precondition};
+use skep_model::network::{GWBRIDGE, Network, Subnet};
+use skep_model::node::{Node, NodeDescription, NodeSpec, Role};
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::service::Labels;
+
 use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Input, Output};
 use super::{Leadership, Manager};
-use crate::base::id::NetworkId;
-use crate::base::time::{Now, Time};
-use crate::logic::allocator::{self, subnets};
-use crate::model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
-use crate::model::entry::{Change, Precondition};
-use crate::model::network::{GWBRIDGE, Network, Subnet};
-use crate::model::node::{Node, NodeDescription, NodeSpec, Role};
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::service::Labels;
+use crate::allocator::{self, subnets};
 
 /// Default number of terminal tasks retained per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
 
 impl Manager {
     /// Sets the options for the cluster that [`bootstrap`](Self::bootstrap) creates.
-    pub fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
+    pub(crate) fn set_bootstrap_options(&mut self, options: BootstrapOptions) {
         self.bootstrap_options = options;
     }
 
@@ -141,7 +142,7 @@ impl Manager {
     /// Recovers from lost quorum: this manager continues alone with its whole log, in a new epoch.
     /// Other managers are notified of their removal when they make contact, and may rejoin. Workers
     /// follow a manager of the new epoch.
-    pub fn force_new_cluster(&mut self, now: Now, out: &mut Vec<Output>) {
+    pub(crate) fn force_new_cluster(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.is_bootstrapped() || self.halted {
             return;
         }

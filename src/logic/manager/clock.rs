@@ -1,7 +1,8 @@
 //! Detects steps of the wall clock, which outdate the monotonic timers of scheduled jobs.
 
+use skep_base::time::{Now, Span};
+
 use super::Manager;
-use crate::base::time::{Now, Span};
 
 /// A smaller difference between the two clocks is ignored.
 const STEP_MIN: Span = Span::from_secs(1);
@@ -9,7 +10,7 @@ const STEP_MIN: Span = Span::from_secs(1);
 impl Manager {
     /// Whether this manager leads and has a scheduled job. It then needs a tick after a clock step.
     #[must_use]
-    pub fn follows_wall_clock(&self) -> bool {
+    pub(crate) fn follows_wall_clock(&self) -> bool {
         !self.halted && self.leader.planned.services().any(|it| it.spec.schedule.is_some())
     }
 

@@ -3,29 +3,30 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, RequestId, ServiceId};
+use skep_base::time::Now;
+use skep_model::engine::project;
+use skep_model::entry::{Change, Precondition};
+use skep_model::image::tag_record;
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::project_record;
+use skep_model::protocol::route::LISTENERS_MAX;
+use skep_model::security::registry_auth;
+use skep_model::service::{
+    LABEL_DETACHED, Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus,
+};
+use skep_model::spec_check::ValidSpec;
+
 use super::io::{Command, CommandError, Output, Reply, View};
 use super::nodes::{NewNode, dispatcher_of};
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
 use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
-use crate::base::id::{NodeId, RequestId, ServiceId};
-use crate::base::time::Now;
-use crate::logic::allocator;
-use crate::logic::orchestrator::{history_limit, job_status};
-use crate::logic::restore::hold_reason;
-use crate::logic::scheduler::TASKS_PER_NODE_MAX;
-use crate::logic::store::Store;
-use crate::model::engine::project;
-use crate::model::entry::{Change, Precondition};
-use crate::model::image::tag_record;
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::project_record;
-use crate::model::protocol::route::LISTENERS_MAX;
-use crate::model::security::registry_auth;
-use crate::model::service::{
-    LABEL_DETACHED, Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus,
-};
-use crate::model::spec_check::ValidSpec;
+use crate::allocator;
+use crate::orchestrator::{history_limit, job_status};
+use crate::restore::hold_reason;
+use crate::scheduler::TASKS_PER_NODE_MAX;
+use crate::store::Store;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
 pub(super) type CommandOutcome = Result<Option<Reply>, CommandError>;

@@ -1,12 +1,13 @@
 //! Removes registry credentials together with the last service that uses them.
 
-use crate::base::collections::BTreeSet;
-use crate::base::time::Wall;
-use crate::logic::store::Store;
-use crate::model::entry::{Change, ENTRY_CHANGES_MAX};
-use crate::model::object::ObjectId;
-use crate::model::security::registry_auth::{KIND, used_by};
-use crate::model::service::Service;
+use skep_base::collections::BTreeSet;
+use skep_base::time::Wall;
+use skep_model::entry::{Change, ENTRY_CHANGES_MAX};
+use skep_model::object::ObjectId;
+use skep_model::security::registry_auth::{KIND, used_by};
+use skep_model::service::Service;
+
+use crate::store::Store;
 
 /// Credentials are written before their service, so new ones are not collected for this long.
 const GRACE_MICROS: u64 = 60_000_000;
@@ -38,13 +39,14 @@ pub(super) fn remove_unused(
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::{RequestId, ResourceId};
+    use skep_model::entry::Entry;
+    use skep_model::object::{Meta, Object};
+    use skep_model::resource::Resource;
+    use skep_model::service::Labels;
+
     use super::*;
-    use crate::base::id::{RequestId, ResourceId};
-    use crate::logic::fixture;
-    use crate::model::entry::Entry;
-    use crate::model::object::{Meta, Object};
-    use crate::model::resource::Resource;
-    use crate::model::service::Labels;
+    use crate::fixture;
 
     fn service(id: u128, image: &str, previous: Option<&str>) -> Service {
         let spec = |image: &str| {

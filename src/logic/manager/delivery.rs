@@ -7,17 +7,19 @@
 //!
 //! **Invariant:** a node receives only what one of its own unfinished tasks uses.
 
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::restore;
-use crate::logic::store::{Effect, Store, Stored};
-use crate::model::object::ObjectId;
-use crate::model::payload::CONFIG_BYTES_MAX;
-use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
-use crate::model::security::registry_auth;
-use crate::model::security::unlock_key;
-use crate::model::security::unlock_key::Autolock;
-use crate::model::service::ContainerSpec;
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::payload::CONFIG_BYTES_MAX;
+use skep_model::protocol::delivery::{Content, Contents, Delivery, Key};
+use skep_model::security::registry_auth;
+use skep_model::security::unlock_key;
+use skep_model::security::unlock_key::Autolock;
+use skep_model::service::ContainerSpec;
+
+use crate::restore;
+use crate::store::{Effect, Store};
 
 /// Bytes of secrets and configs in one response. The node requests the rest afterwards, so any
 /// number of files fits through the session's bounded queue.

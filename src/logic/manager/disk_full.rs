@@ -14,11 +14,12 @@
 
 use std::sync::Arc;
 
+use skep_base::time::{Now, Span, Time};
+use skep_model::task::{Task, TaskState};
+use skep_raft::io::{self as raft, Ticket};
+
 use super::io::{CommandError, Output};
 use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Leadership, Manager};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::raft::io::{self as raft, Ticket};
-use crate::model::task::{Task, TaskState};
 
 /// Backoff state after a rejected write.
 #[derive(Clone, Copy, Debug)]

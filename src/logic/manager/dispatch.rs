@@ -9,24 +9,27 @@
 use std::cell::LazyCell;
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_model::cluster::Fence;
+use skep_model::container::ContainerStanding;
+use skep_model::local_data::overlaps;
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::protocol::delivery::{Delivery, Key, LEVEL};
+use skep_model::standby;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume;
+use skep_model::volume_copy::{self, Claims};
+use skep_model::volume_move;
+
 use super::delivery::{self, DeliverySettings, Recipient};
-use super::io::{Assignments, Fence, Output};
+use super::io::{Assignments, Output};
 use super::report::Reports;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::logic::data::Catalog;
-use crate::logic::restore::FenceRecord;
-use crate::logic::store::{Effect, Store, Stored};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::container::ContainerStanding;
-use crate::model::local_data::overlaps;
-use crate::model::object::ObjectId;
-use crate::model::protocol::delivery::{Delivery, Key, LEVEL};
-use crate::model::standby;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume;
-use crate::model::volume_copy::{self, Claims};
-use crate::model::volume_move;
+use crate::data::Catalog;
+use crate::restore::FenceRecord;
+use crate::store::{Effect, Store};
 
 /// What has been sent to one worker.
 #[derive(Debug, Default)]

@@ -8,15 +8,16 @@
 //! could not decode the entries that follow. An older worker stays a member, and runs only the
 //! tasks that it can decode.
 
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::id::NodeId;
+use skep_base::time::{Now, Span, Time};
+use skep_model::cluster::Cluster;
+use skep_model::entry::{Change, Precondition};
+use skep_model::object::{Object, ObjectId};
+
 use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Output, Reply};
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Span, Time};
-use crate::model::cluster::Cluster;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::entry::{Change, Precondition};
-use crate::model::object::{Object, ObjectId};
 
 /// The rollback window: how long all nodes must support a level, without interruption, before the
 /// leader raises the cluster to it.

@@ -4,9 +4,10 @@
 
 use std::collections::VecDeque;
 
-use crate::base::id::RequestId;
-use crate::logic::store::Applied;
-use crate::model::entry::Entry;
+use skep_base::id::RequestId;
+use skep_model::entry::Entry;
+
+use crate::store::Applied;
 
 /// Maximum number of entries in flight. At the limit, clients are asked to retry.
 pub(super) const IN_FLIGHT_MAX: usize = 1_024;

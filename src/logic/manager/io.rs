@@ -7,38 +7,37 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::id::{
     ConfigId, Id, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::base::time::Time;
-use crate::logic::data::VolumeRecord;
-use crate::logic::mesh;
-use crate::logic::raft::io as raft;
-use crate::logic::raft::io::{Snapshot, Ticket, Write};
-use crate::model::as_written::AsWritten;
-use crate::model::cluster::{Cluster, ClusterSpec};
-use crate::model::container::ReplicaCommand;
-use crate::model::dispatcher::Dispatcher;
-use crate::model::encoding::schema::{Advisory, Since};
-use crate::model::error_code::NO_LEADER_ADVICE;
-use crate::model::load::NodeLoad;
-use crate::model::network::{Network, NetworkSpec};
-use crate::model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
-use crate::model::payload;
-use crate::model::protocol::delivery::{Delivery, Key};
-use crate::model::resource::Resource;
-use crate::model::service::{Labels, Service};
-use crate::model::spec_check::ValidSpec;
-use crate::model::standby::{Standby, StandbyCommand};
-use crate::model::task::{Task, TaskStatus};
-use crate::model::volume::ClaimCommand;
-use crate::model::volume_copy::Claims;
-use crate::model::volume_move::{MoveCommand, VolumeMove};
+use skep_base::time::Time;
+use skep_model::as_written::AsWritten;
+use skep_model::cluster::Fence;
+use skep_model::cluster::{Cluster, ClusterSpec};
+use skep_model::container::ReplicaCommand;
+use skep_model::dispatcher::Dispatcher;
+use skep_model::error_code::NO_LEADER_ADVICE;
+use skep_model::load::NodeLoad;
+use skep_model::network::{Network, NetworkSpec};
+use skep_model::node::{Node, NodeDescription, NodeSpec, NodeState, Role};
+use skep_model::payload;
+use skep_model::protocol::delivery::{Delivery, Key};
+use skep_model::resource::Resource;
+use skep_model::service::{Labels, Service};
+use skep_model::spec_check::ValidSpec;
+use skep_model::standby::{Standby, StandbyCommand};
+use skep_model::task::{Task, TaskStatus};
+use skep_model::volume::ClaimCommand;
+use skep_model::volume_copy::Claims;
+use skep_model::volume_move::{MoveCommand, VolumeMove};
+use skep_raft::io as raft;
+use skep_raft::io::{Snapshot, Ticket, Write};
 
 pub use super::recover::Config;
-pub use crate::model::cluster::Fence;
+use crate::data::VolumeRecord;
+use crate::mesh;
 
 /// An event for the manager.
 #[derive(Clone, Debug)]
@@ -89,7 +88,7 @@ pub enum Input {
     /// A worker's session ended.
     WorkerLeft { node: NodeId },
     /// A worker responded in its session at `at`. Only extends the time for which its tasks with
-    /// [`OnDisconnect::Stop`](crate::model::service::OnDisconnect) are assumed to be running.
+    /// [`OnDisconnect::Stop`](skep_model::service::OnDisconnect) are assumed to be running.
     WorkerResponded { node: NodeId, at: Time },
     /// The memory and disk usage of nodes, for the scheduler.
     Loads(BTreeMap<NodeId, NodeLoad>),
@@ -102,7 +101,7 @@ pub enum Input {
     /// A node's next session is the first since its daemon started.
     NodeRestarted { node: NodeId },
     /// The leader has read the tasks of a node that may be ahead of the store.
-    NodeReturned(Box<crate::logic::restore::ReturningNode>),
+    NodeReturned(Box<crate::restore::ReturningNode>),
     /// A worker reports on its tasks.
     Report { node: NodeId, report: Report },
 }
@@ -359,13 +358,13 @@ pub struct View {
     /// Callers must omit the data when displaying a secret.
     pub secrets: Vec<Arc<payload::Secret>>,
     pub configs: Vec<Arc<payload::Config>>,
-    /// Registry credentials ([`crate::model::security::registry_auth`]).
+    /// Registry credentials ([`skep_model::security::registry_auth`]).
     pub registry_auths: Vec<Arc<Resource>>,
-    /// The files of Compose projects ([`crate::model::engine::project`]), which may hold secrets.
+    /// The files of Compose projects ([`skep_model::engine::project`]), which may hold secrets.
     pub project_files: Vec<Arc<Resource>>,
-    /// Each has an encoded [`ProjectRecord`](crate::model::project_record::ProjectRecord).
+    /// Each has an encoded [`ProjectRecord`](skep_model::project_record::ProjectRecord).
     pub projects: Vec<Arc<Resource>>,
-    /// The encoded [`TagRecord`](crate::model::image::tag_record::TagRecord), if there is one.
+    /// The encoded [`TagRecord`](skep_model::image::tag_record::TagRecord), if there is one.
     pub image_tags: Option<Arc<Resource>>,
     /// Tasks, including statuses that are not yet logged.
     pub tasks: Vec<Arc<Task>>,

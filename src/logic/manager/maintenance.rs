@@ -2,15 +2,16 @@
 //! removes nodes that joined but never connected, raises the feature level, rebalances tasks if
 //! enabled, and adopts tasks that disconnected workers restarted.
 
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::entry::Change;
+use skep_model::object::ObjectId;
+
 use super::io::Adopted;
 use super::report::truncate_status;
 use super::{LeaderState, Manager};
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::orchestrator::{self, RestartChain, Transaction};
-use crate::logic::scheduler::rebalance::{LastMove, REBALANCE_INTERVAL, rebalance};
-use crate::model::entry::Change;
-use crate::model::object::ObjectId;
+use crate::orchestrator::{self, RestartChain, Transaction};
+use crate::scheduler::rebalance::{LastMove, REBALANCE_INTERVAL, rebalance};
 
 /// Delay before rechecking a node whose tasks were proposed as orphaned.
 const ORPHAN_RECHECK_INTERVAL: Span = Span::from_secs(60);

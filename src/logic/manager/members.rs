@@ -5,12 +5,13 @@
 //! Certificates are handled elsewhere. A node becomes a member only after reporting its manager
 //! address.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_base::time::{Now, Span};
+use skep_model::node::{Node, Role};
+use skep_raft::io::{MEMBERS_MAX, MemberChange, ProposeError};
+
 use super::Manager;
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Span};
-use crate::logic::raft::io::{MEMBERS_MAX, MemberChange, ProposeError};
-use crate::model::node::{Node, Role};
 
 /// Retry delay for a change that is temporarily impossible.
 const MEMBERSHIP_RETRY_INTERVAL: Span = Span::from_secs(1);
@@ -92,12 +93,13 @@ impl Manager {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::{ClusterId, RequestId};
+    use skep_base::time::{Span, Time, Wall};
+    use skep_model::node::{NodeDescription, NodeSpec};
+    use skep_raft::io::{Body, Message, Recovered, Timing};
+
     use super::*;
-    use crate::base::id::{ClusterId, RequestId};
-    use crate::base::time::{Span, Time, Wall};
-    use crate::logic::manager::io::{Command, Config, Input, Output};
-    use crate::logic::raft::io::{Body, Message, Recovered, Timing};
-    use crate::model::node::{NodeDescription, NodeSpec};
+    use crate::manager::io::{Command, Config, Input, Output};
 
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 

@@ -6,20 +6,22 @@
 //! There is no batching here, because reports are already committed in batches and each entry
 //! yields at most one message per node.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_model::network::{Connectivity, Network};
+use skep_model::node::Node;
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+
 use super::io::Output;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::mesh::{
+use crate::mesh::{
     FloatingIpRecord, MeshRecord, MeshRecords, NodeAccess, PublishedPort, RecordKey, Update,
     task_hostname,
 };
-use crate::logic::store::{Applied, Effect, Store, Stored};
-use crate::logic::template::Context;
-use crate::model::network::{Connectivity, Network};
-use crate::model::node::Node;
-use crate::model::object::ObjectId;
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
+use crate::store::{Applied, Effect, Store};
+use crate::template::Context;
 
 /// What has been sent to one node.
 #[derive(Debug, Default)]

@@ -47,31 +47,32 @@ mod write;
 
 use std::collections::VecDeque;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId, ServiceId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::cluster::Fence;
+use skep_model::entry::Change;
+use skep_model::node::{NodeDescription, NodeState};
+use skep_raft::Raft;
+use skep_raft::io::{self as raft, Ticket};
+
 use self::disk_full::DiskBackoff;
 use self::dispatch::Dispatch;
 use self::feature_level::ScheduledRaise;
-pub use self::feature_level::TooOld;
+pub(crate) use self::feature_level::TooOld;
 use self::inflight::InFlightQueue;
-use self::io::{Adopted, Command, Config, Fence, Input, Output};
+use self::io::{Adopted, Command, Config, Input, Output};
 use self::mesh::Mesh;
-pub use self::recover::RecoverError;
 use self::report::Reports;
 pub(crate) use self::report::truncate_status;
 pub use self::spec_rules::preview;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, RequestId, ServiceId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Span, Time};
-use crate::logic::failover::Failover;
-use crate::logic::orchestrator::{self, ServiceState, Transaction};
-use crate::logic::raft::Raft;
-use crate::logic::raft::io::{self as raft, Ticket};
-use crate::logic::scheduler::NodeTable;
-use crate::logic::scheduler::rebalance::LastMove;
-use crate::logic::store::{Feed, Store};
-use crate::model::cluster::BootstrapOptions;
-use crate::model::entry::Change;
-use crate::model::node::{NodeDescription, NodeState};
+use crate::failover::Failover;
+use crate::orchestrator::{self, ServiceState, Transaction};
+use crate::scheduler::NodeTable;
+use crate::scheduler::rebalance::LastMove;
+use crate::store::{Feed, Store};
 
 /// Minimum backoff before retrying internal writes after the disk rejected one.
 pub(crate) const DISK_BACKOFF_MIN: Span = Span::from_secs(1);
@@ -360,13 +361,13 @@ impl Manager {
 
     /// Each node's state. Only the leader knows these.
     #[must_use]
-    pub fn node_states(&self) -> Vec<(NodeId, NodeState)> {
+    pub(crate) fn node_states(&self) -> Vec<(NodeId, NodeState)> {
         self.committed.nodes().map(|node| (node.id, self.node_state(node.id))).collect()
     }
 
     /// Recent changes to the committed state.
     #[must_use]
-    pub const fn feed(&self) -> &Feed {
+    pub(crate) const fn feed(&self) -> &Feed {
         &self.feed
     }
 

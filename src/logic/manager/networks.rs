@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use skep_base::id::NetworkId;
+use skep_model::name::Name;
+use skep_model::network::{GWBRIDGE, Network, NetworkSpec, PREDEFINED, Subnet};
+use skep_model::object::{Object, ObjectId};
+use skep_model::service::{PublishMode, ServiceSpec};
+use skep_model::task::Task;
+
 use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
-use crate::base::id::NetworkId;
-use crate::logic::allocator::{self, AddressError, subnets};
-use crate::model::name::Name;
-use crate::model::network::{GWBRIDGE, Network, NetworkSpec, PREDEFINED, Subnet};
-use crate::model::object::{Object, ObjectId};
-use crate::model::service::{PublishMode, ServiceSpec};
-use crate::model::task::Task;
+use crate::allocator::{self, AddressError, subnets};
 
 /// Maximum number of networks, each of which costs a node a few kernel rules.
 const NETWORKS_MAX: usize = 1_024;

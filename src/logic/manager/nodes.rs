@@ -1,26 +1,27 @@
 //! Adds, updates and removes nodes, and tracks their sessions and health.
 
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::schema;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::dispatcher::{self, Dispatcher};
+use skep_model::entry::{Change, Precondition};
+use skep_model::load::NodeLoad;
+use skep_model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::resource::Resource;
+use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::task::{Task, TaskState};
+
 use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 use super::write::LOSS_OF_QUORUM;
 use super::{LeaderState, Leadership, Manager};
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::failure_detector::SESSION_TIMEOUT;
-use crate::logic::orchestrator::{self, ORPHAN_AFTER, Transaction};
-use crate::logic::restore;
-use crate::logic::store::Store;
-use crate::model::dispatcher::{self, Dispatcher};
-use crate::model::encoding::schema;
-use crate::model::entry::{Change, Precondition};
-use crate::model::load::NodeLoad;
-use crate::model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::resource::Resource;
-use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::task::{Task, TaskState};
+use crate::failure_detector::SESSION_TIMEOUT;
+use crate::orchestrator::{self, ORPHAN_AFTER, Transaction};
+use crate::restore;
+use crate::store::Store;
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.

@@ -1,15 +1,16 @@
 //! Creates, labels and removes secrets, configs and resources. The data of secrets and configs is
 //! immutable, and a service refers to a specific one.
 
+use skep_base::id::{ConfigId, ResourceId, SecretId};
+use skep_model::entry::{Change, Precondition};
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::payload::{Config, PayloadKind, Secret, check_name};
+use skep_model::resource::{PAYLOAD_BYTES_MAX, Resource};
+use skep_model::service::{ContainerSpec, Labels};
+
 use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Payload};
-use crate::base::id::{ConfigId, ResourceId, SecretId};
-use crate::model::entry::{Change, Precondition};
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::payload::{Config, PayloadKind, Secret, check_name};
-use crate::model::resource::{PAYLOAD_BYTES_MAX, Resource};
-use crate::model::service::{ContainerSpec, Labels};
 
 impl Manager {
     pub(super) fn create_secret(&mut self, request: Request, new: Payload) -> CommandOutcome {
@@ -172,13 +173,14 @@ fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), Comman
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::RequestId;
+    use skep_base::time::{Now, Time, Wall};
+    use skep_model::node::NodeDescription;
+    use skep_raft::io::Recovered;
+
     use super::*;
-    use crate::base::id::RequestId;
-    use crate::base::time::{Now, Time, Wall};
-    use crate::logic::manager::io::{Command, Input, Output, Reply};
-    use crate::logic::manager::tests::bootstrap;
-    use crate::logic::raft::io::Recovered;
-    use crate::model::node::NodeDescription;
+    use crate::manager::io::{Command, Input, Output, Reply};
+    use crate::manager::tests::bootstrap;
 
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 

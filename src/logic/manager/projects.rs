@@ -1,14 +1,15 @@
 //! Adds a removed Compose service to its project's record, whichever client removes it.
 
+use skep_base::id::ResourceId;
+use skep_model::compose_labels::PROJECT;
+use skep_model::entry::Change;
+use skep_model::kind::ServiceKind;
+use skep_model::object::{Object, ObjectId};
+use skep_model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, evicted};
+use skep_model::resource::Resource;
+use skep_model::service::ServiceSpec;
+
 use super::Manager;
-use crate::base::id::ResourceId;
-use crate::model::compose_labels::PROJECT;
-use crate::model::entry::Change;
-use crate::model::kind::ServiceKind;
-use crate::model::object::{Object, ObjectId};
-use crate::model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, evicted};
-use crate::model::resource::Resource;
-use crate::model::service::ServiceSpec;
 
 impl Manager {
     /// The changes that share an entry with the removal. None if the record is from a newer release.

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::{Now, Time};
+use skep_raft::io::{self as raft, Entry, Payload, Snapshot, Write};
+
 use super::inflight::InFlight;
 use super::io::{CommandError, Output, Reply};
 use super::write::{STATE_BYTES_MAX, all_services, reply};
 use super::{LeaderState, Leadership, Manager};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::{Now, Time};
-use crate::logic::codec;
-use crate::logic::raft::io::{self as raft, Entry, Payload, Snapshot, Write};
-use crate::logic::store::{Applied, Feed, Store};
+use crate::codec;
+use crate::store::{Applied, Feed, Store};
 
 /// Hint for log data that this release cannot decode.
 const NEWER_RELEASE_HINT: &str = "if a newer skep wrote it, install that release";

@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::entry::Change;
+use skep_model::object::Object;
+use skep_raft::Raft;
+use skep_raft::io::{self as raft, Members, Payload, Snapshot, Timing};
+
 use super::feature_level::TooOld;
 use super::{LeaderState, Leadership, Manager};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Span};
-use crate::logic::codec;
-use crate::logic::raft::Raft;
-use crate::logic::raft::io::{self as raft, Members, Payload, Snapshot, Timing};
-use crate::logic::store::{Feed, SnapshotError, Store};
-use crate::model::cluster::BootstrapOptions;
-use crate::model::entry::Change;
-use crate::model::object::Object;
+use crate::codec;
+use crate::store::{Feed, SnapshotError, Store};
 
 /// Limit on proposed but uncommitted bytes. Background work stops well below it
 /// ([`super::in_flight`]), leaving capacity for user requests.

@@ -1,10 +1,11 @@
 //! Stops and starts single replicas of a service.
 
+use skep_model::container::{LEVEL, ReplicaCommand};
+
 use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::{CommandError, Reply};
-use crate::logic::orchestrator::{Transaction, execute_replica_command};
-use crate::model::container::{LEVEL, ReplicaCommand};
+use crate::orchestrator::{Transaction, execute_replica_command};
 
 impl Manager {
     pub(super) fn change_replica(

@@ -10,17 +10,18 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::entry::Change;
+use skep_model::object::{Object, ObjectId};
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::io::Report;
 use super::{LeaderState, Leadership, Manager};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::data::mounted_names;
-use crate::logic::orchestrator;
-use crate::logic::store::{Effect, Store};
-use crate::model::entry::Change;
-use crate::model::object::{Object, ObjectId};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::data::mounted_names;
+use crate::orchestrator;
+use crate::store::{Effect, Store};
 
 /// Delay before a state that precedes `Running` is logged.
 pub(super) const EARLY_STATE_DELAY: Span = Span::from_secs(1);

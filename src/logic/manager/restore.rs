@@ -1,20 +1,20 @@
 //! The leader's part of recovering from a store that is older than its nodes
-//! ([`crate::logic::restore`]).
+//! ([`crate::restore`]).
 
-use super::io::{Fence, Input};
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NodeId, ResourceId, ServiceId};
+use skep_base::time::Now;
+use skep_model::cluster::Fence;
+use skep_model::entry::Change;
+use skep_model::node::{NodeDescription, NodeState};
+use skep_model::restore::RestoreRecord;
+use skep_model::volume_copy::LEVEL;
+
+use super::io::Input;
 use super::{Leadership, Manager};
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, ResourceId, ServiceId};
-use crate::base::time::Now;
-use crate::logic::restore::{
-    self, FenceRecord, LocalState, ReturningNode, WORKER_TIMEOUT, exceeds,
-};
-use crate::logic::store::Store;
-use crate::logic::worker::Worker;
-use crate::model::entry::Change;
-use crate::model::node::{NodeDescription, NodeState};
-use crate::model::restore::RestoreRecord;
-use crate::model::volume_copy::LEVEL;
+use crate::restore::{self, FenceRecord, LocalState, ReturningNode, WORKER_TIMEOUT, exceeds};
+use crate::store::Store;
+use crate::worker::Worker;
 
 /// Whether the orchestrator must skip a service: it is held, or it comes from the backup and the
 /// leader still waits for workers.
@@ -35,7 +35,11 @@ impl Manager {
     /// The inputs with which a new leader admits its own worker, which has no session. That worker
     /// is ahead if the manager has lagged behind, or has lost the end of its log.
     #[must_use]
-    pub fn admit_own_worker(&self, worker: &Worker, description: NodeDescription) -> Vec<Input> {
+    pub(crate) fn admit_own_worker(
+        &self,
+        worker: &Worker,
+        description: NodeDescription,
+    ) -> Vec<Input> {
         let (node, fence) = (self.config.node, worker.fence());
         let returned = self.needs_merge(node, fence).then(|| ReturningNode {
             id: node,

@@ -1,14 +1,15 @@
 //! The manager's rules for a service spec that do not depend on the planned store. The API also
 //! applies them to validate a spec without writing it.
 
+use skep_base::encoding::schema;
+use skep_base::id::NodeId;
+use skep_model::service::LABEL_DETACHED;
+use skep_model::service::ServiceSpec;
+
 use super::io::{CommandError, View};
-use crate::base::id::NodeId;
-use crate::logic::allocator::fixed;
-use crate::logic::scheduler::constraint::Constraint;
-use crate::logic::template;
-use crate::model::encoding::schema;
-use crate::model::service::LABEL_DETACHED;
-use crate::model::service::ServiceSpec;
+use crate::allocator::fixed;
+use crate::scheduler::constraint::Constraint;
+use crate::template;
 
 /// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its
 /// constraints. Whether its ports are free and its references exist is left to the caller.

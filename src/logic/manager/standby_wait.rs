@@ -4,10 +4,11 @@
 //! confirms its own claims only once a standby's node has opened a session. A node that has taken
 //! over retires this manager instead, when the dispatcher compares their epochs.
 
+use skep_base::time::{Now, Span};
+use skep_model::standby::{Freshness, Phase, Standby};
+
 use super::Manager;
-use crate::base::time::{Now, Span};
-use crate::logic::restore;
-use crate::model::standby::{Freshness, Phase, Standby};
+use crate::restore;
 
 /// After this time the tasks start anyway, because the standby's node may be dead.
 pub(super) const STANDBY_WAIT_MAX: Span = Span::from_secs(60);

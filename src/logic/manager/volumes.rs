@@ -1,15 +1,16 @@
 //! Changes claims: releases, assigns and moves data, and follows what nodes report about their copies.
 
+use skep_base::id::NodeId;
+use skep_base::time::{Now, Time};
+use skep_model::standby::{self, StandbyCommand};
+use skep_model::volume::ClaimCommand;
+use skep_model::volume_copy;
+use skep_model::volume_move::{LEVEL, MoveCommand};
+
 use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::CommandError;
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Time};
-use crate::logic::orchestrator::{self, Transaction};
-use crate::model::standby::{self, StandbyCommand};
-use crate::model::volume::ClaimCommand;
-use crate::model::volume_copy;
-use crate::model::volume_move::{LEVEL, MoveCommand};
+use crate::orchestrator::{self, Transaction};
 
 impl Manager {
     pub(super) fn release_volume(&mut self, request: Request, name: &str) -> CommandOutcome {

@@ -1,4 +1,4 @@
-//! Encodes and decodes manager and worker messages in the [`wire`](crate::model::encoding::wire) envelope.
+//! Encodes and decodes manager and worker messages in the [`wire`](skep_base::encoding::wire) envelope.
 //!
 //! The daemon authorizes senders by certificate; this module checks only structure and size. A
 //! command's spec is validated again on decode, like user input.
@@ -7,16 +7,18 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::parse_frame;
+use skep_base::encoding::wire::{Kind, WireError, check_level};
+use skep_base::id::{Id, RequestId};
+use skep_model::node::NodeDescription;
+use skep_raft::io::PROPOSAL_BYTES_MAX;
 
 use super::io::{Assignments, Command, CommandError, Reply, Report};
-use crate::base::id::{Id, RequestId};
-use crate::logic::codec::{CodecError, frame, parse_frame};
-use crate::logic::mesh;
-use crate::logic::raft::io::PROPOSAL_BYTES_MAX;
-use crate::logic::store::INTERNAL_REQUEST;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::wire::{Kind, WireError, check_level};
-use crate::model::node::NodeDescription;
+use crate::codec::frame;
+use crate::mesh;
+use crate::store::INTERNAL_REQUEST;
 
 /// The message version of this release.
 const VERSION: u16 = 2;
@@ -160,7 +162,7 @@ pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
 pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
-    if level < crate::model::floating_ip::LEVEL {
+    if level < skep_model::floating_ip::LEVEL {
         let update = update.clone().without_floating_ip();
         return encode(Kind::MESH, &update, level, ASSIGNMENTS_BYTES_MAX);
     }
@@ -224,20 +226,19 @@ pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecE
 mod tests {
 
     use expect_test::expect_file;
+    use skep_base::id::NodeId;
+    use skep_model::fixture as sample;
+    use skep_model::service::ServiceSpec;
 
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::logic::fixture;
-    use crate::model::fixture as sample;
-    use crate::model::service::ServiceSpec;
+    use crate::fixture;
 
     #[test]
     fn description_encoding_is_frozen() {
         let description = sample::node().description;
         let bytes = encode_description_with_level(&description, 7, 1).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_file!["../../../../tests/data/wire/description-3.hex"]
-            .assert_eq(&format!("{text}\n"));
+        expect_file!["../../../tests/data/wire/description-3.hex"].assert_eq(&format!("{text}\n"));
         assert_eq!(decode_description(&bytes).unwrap(), (description, 7));
     }
 

@@ -3,26 +3,29 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::schema;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
+use skep_base::id::{NodeId, RequestId, ServiceId};
+use skep_base::time::{Now, Time};
+use skep_model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::service::{Service, ServiceSpec};
+use skep_model::task::TaskState;
+use skep_model::volume_move;
+use skep_raft::io::ProposeError;
+
 use super::Manager;
 use super::command::Request;
 use super::inflight::Proposal;
 use super::io::{CommandError, Reply};
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, RequestId, ServiceId};
-use crate::base::time::{Now, Time};
-use crate::logic::codec::{self, CodecError};
-use crate::logic::data::follows_group;
-use crate::logic::orchestrator;
-use crate::logic::raft::io::ProposeError;
-use crate::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store, Stored};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::schema;
-use crate::model::encoding::wire::{SNAPSHOT_BYTES_MAX, WireError};
-use crate::model::entry::{Change, ENTRY_CHANGES_MAX, Entry, Precondition};
-use crate::model::object::ObjectId;
-use crate::model::service::{Service, ServiceSpec};
-use crate::model::task::TaskState;
-use crate::model::volume_move;
+use crate::codec;
+use crate::data::follows_group;
+use crate::orchestrator;
+use crate::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
@@ -272,9 +275,10 @@ fn encoded_size(data: &impl serde::Serialize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::object::Object;
+
     use super::*;
-    use crate::logic::fixture;
-    use crate::model::object::Object;
+    use crate::fixture;
 
     #[test]
     fn change_size_includes_its_payload() {

@@ -11,12 +11,13 @@
 
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, ServiceId};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::protocol::route::{Backend, caller_name};
+
 use super::hostnames::Hostnames;
 use super::table::{DnsNames, LocalTask, Service};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, ServiceId};
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::protocol::route::{Backend, caller_name};
 
 type Services = BTreeMap<(NetworkId, ServiceId), Service>;
 

@@ -3,13 +3,13 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::NodeId;
+use skep_model::floating_ip::FloatingIp;
+use skep_model::node::Availability;
+use skep_model::protocol::route::FloatingIpRoute;
 
 use super::InterfaceAddresses;
-use crate::base::id::NodeId;
-use crate::logic::store::Store;
-use crate::model::floating_ip::FloatingIp;
-use crate::model::node::Availability;
-use crate::model::protocol::route::FloatingIpRoute;
+use crate::store::Store;
 
 /// What the leader sends to every node while the cluster has a floating IP.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ impl FloatingIpRecord {
 
     /// The route of `node`, and its interfaces with the floating IP added to the one on the subnet.
     /// A standby thus listens on the address before it takes over. `None` off the subnet.
-    pub fn route(
+    pub(crate) fn route(
         &self,
         node: NodeId,
         connected: bool,

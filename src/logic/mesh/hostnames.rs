@@ -5,9 +5,10 @@
 
 use std::net::Ipv4Addr;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NetworkId;
-use crate::logic::template::{self, Context};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NetworkId;
+
+use crate::template::{self, Context};
 
 /// The kernel's limit. A task with a longer hostname cannot start.
 const HOSTNAME_BYTES_MAX: usize = 64;

@@ -11,12 +11,11 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::model::encoding::schema::{Advisory, Since};
-use crate::model::protocol::route::{ListenKey, Source};
-use crate::model::service::{Port, PublishMode};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_model::protocol::route::{ListenKey, Source};
+use skep_model::service::{Port, PublishMode};
 
 mod caller_names;
 mod floating_ip;
@@ -27,16 +26,16 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use self::floating_ip::FloatingIpRecord;
+pub(crate) use self::floating_ip::FloatingIpRecord;
 pub(crate) use self::hostnames::task_hostname;
 pub use self::relay::NodeAccess;
 pub use self::relay::{RpcPaths, rpc_paths};
 pub use self::servers::name_servers;
-pub use self::table::{LocalTask, table};
+pub(crate) use self::table::{LocalTask, table};
 
 /// Maximum number of records per node; further ones are dropped. The store's limit is reached
 /// first.
-pub const RECORDS_MAX: usize = 1 << 18;
+pub(crate) const RECORDS_MAX: usize = 1 << 18;
 
 /// The key of a mesh record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -136,7 +135,7 @@ pub struct MeshRecords(BTreeMap<RecordKey, MeshRecord>);
 impl RecordKey {
     /// The network that the record belongs to.
     #[must_use]
-    pub const fn network(self) -> Option<NetworkId> {
+    pub(crate) const fn network(self) -> Option<NetworkId> {
         match self {
             Self::Node(_) | Self::FloatingIp(()) => None,
             Self::Service(network, _) | Self::Task(network, _) => Some(network),
@@ -146,7 +145,7 @@ impl RecordKey {
 
 impl MeshRecord {
     #[must_use]
-    pub const fn key(&self) -> RecordKey {
+    pub(crate) const fn key(&self) -> RecordKey {
         match self {
             Self::Node { node, .. } => RecordKey::Node(*node),
             Self::Service { network, service, .. } => RecordKey::Service(*network, *service),
@@ -159,7 +158,7 @@ impl MeshRecord {
 impl PublishedPort {
     /// Describes `port` as published under the number `published`.
     #[must_use]
-    pub fn new(port: &Port, published: u16) -> Self {
+    pub(crate) fn new(port: &Port, published: u16) -> Self {
         let key = ListenKey { ip: port.address(), port: published, protocol: port.protocol };
         let interface = port.interface.clone();
         Self { key, interface, target: port.target, mode: port.mode, source: port.source }
@@ -167,7 +166,7 @@ impl PublishedPort {
 
     /// The listen addresses for this port on a node with these interfaces. Empty if the node lacks
     /// the interface, or if an ingress port is bound to another node's address.
-    pub fn keys(&self, interfaces: &InterfaceAddresses) -> impl Iterator<Item = ListenKey> {
+    pub(crate) fn keys(&self, interfaces: &InterfaceAddresses) -> impl Iterator<Item = ListenKey> {
         let is_local_ip = |ip: IpAddr| {
             ip.is_loopback() || interfaces.values().flatten().any(|local| *local == ip)
         };
@@ -180,7 +179,7 @@ impl PublishedPort {
 
     /// The ingress-mode ports that have a published number.
     #[must_use]
-    pub fn ingress_ports(ports: &[Port]) -> Vec<Self> {
+    pub(crate) fn ingress_ports(ports: &[Port]) -> Vec<Self> {
         let ingress =
             ports.iter().filter(|it| it.mode == PublishMode::Ingress && it.published != 0);
         ingress.map(|port| Self::new(port, port.published)).collect()
@@ -189,7 +188,7 @@ impl PublishedPort {
 
 impl Update {
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         !self.complete
             && self.left_networks.is_empty()
             && self.removed.is_empty()
@@ -207,7 +206,7 @@ impl Update {
 
 impl MeshRecords {
     #[must_use]
-    pub fn get(&self, key: RecordKey) -> Option<&MeshRecord> {
+    pub(crate) fn get(&self, key: RecordKey) -> Option<&MeshRecord> {
         self.0.get(&key)
     }
 
@@ -273,7 +272,7 @@ impl MeshRecords {
     }
 
     /// Inserts or removes a record. Returns whether anything changed.
-    pub fn set(&mut self, key: RecordKey, record: Option<MeshRecord>) -> bool {
+    pub(crate) fn set(&mut self, key: RecordKey, record: Option<MeshRecord>) -> bool {
         let Some(record) = record else { return self.0.remove(&key).is_some() };
         if self.0.get(&key) == Some(&record)
             || (self.0.len() >= RECORDS_MAX && !self.0.contains_key(&key))

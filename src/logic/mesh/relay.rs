@@ -8,11 +8,11 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::NodeId;
+use skep_model::protocol::route::{OutboundOnlyPeer, RelayRole, RelayRoute};
+use skep_model::protocol::tunnel;
 
 use super::{MeshRecord, MeshRecords, RecordKey};
-use crate::base::id::NodeId;
-use crate::model::protocol::route::{OutboundOnlyPeer, RelayRole, RelayRoute};
-use crate::model::protocol::tunnel;
 
 /// How other nodes connect to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +120,7 @@ mod tests {
     use expect_test::{expect, expect_file};
 
     use super::*;
-    use crate::logic::manager::wire;
+    use crate::manager::wire;
 
     /// Two managers, a reachable worker, two workers behind one router, one behind another, and one
     /// that advertises its LAN address.
@@ -190,7 +190,7 @@ mod tests {
         let update = records().full_update();
         let bytes = wire::encode_mesh(&update, 6).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_file!["../../../../tests/data/wire/node-access-level-6.txt"]
+        expect_file!["../../../tests/data/wire/node-access-level-6.txt"]
             .assert_eq(&format!("{hex}\n"));
         assert_eq!(wire::decode_mesh(&bytes).unwrap(), update);
         let mut older = MeshRecords::default();

@@ -5,8 +5,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::model::protocol::route::RESOLVER_ADDRESS;
-use crate::model::service::Dns;
+use skep_model::protocol::route::RESOLVER_ADDRESS;
+use skep_model::service::Dns;
 
 /// The servers that the node's resolver queries for the task, in the service's order. IPv6 servers
 /// are skipped because no task can reach them. A loopback address means a server in the container.

@@ -3,22 +3,23 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use super::caller_names;
-use super::hostnames::Hostnames;
-use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::model::protocol::route::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_model::protocol::route::{
     BACKENDS_MAX, Backend, DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, ListenKey, Listener,
     NETWORK_NAME_PREFIX, OverlayRoute, RelayRole, RouteError, RouteTable, Source,
 };
-use crate::model::protocol::tunnel;
-use crate::model::service::{Protocol, PublishMode};
-use crate::model::task::{Address, Task};
+use skep_model::protocol::tunnel;
+use skep_model::service::{Protocol, PublishMode};
+use skep_model::task::{Address, Task};
+
+use super::caller_names;
+use super::hostnames::Hostnames;
+use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
 
 /// A task on this node.
 #[derive(Clone, Debug)]
-pub struct LocalTask {
+pub(crate) struct LocalTask {
     /// As it was assigned.
     pub task: Arc<Task>,
     /// The id that other nodes know it by: its own, or that of the task it replaced while
@@ -106,7 +107,7 @@ struct TableBuilder {
 
 /// Builds the table of node `own`. Also returns the error for the first route that did not fit.
 #[must_use]
-pub fn table(
+pub(crate) fn table(
     local_node: NodeId,
     interfaces: &InterfaceAddresses,
     locals: &[LocalTask],

@@ -4,18 +4,18 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use expect_test::{Expect, expect, expect_file};
-
-use super::{InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update, table};
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::logic::fixture;
-use crate::logic::manager::wire;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::protocol::route::{
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::protocol::route::{
     BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayKey, OverlayRoute, RouteTable, Source, caller_name,
 };
-use crate::model::service::{NetworkAttachment, Port, PublishMode};
-use crate::model::task::Address;
+use skep_model::service::{NetworkAttachment, Port, PublishMode};
+use skep_model::task::Address;
+
+use super::{InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update, table};
+use crate::fixture;
+use crate::manager::wire;
 
 const LOCAL_NODE: NodeId = NodeId::new(1);
 const INGRESS: NetworkId = NetworkId::new(1);
@@ -451,7 +451,7 @@ fn update_encoding_is_frozen() {
     let lines =
         bytes.chunks(32).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect());
     let lines: Vec<String> = lines.collect();
-    expect_file!["../../../../tests/data/wire/mesh-1.hex"].assert_eq(&(lines.join("\n") + "\n"));
+    expect_file!["../../../tests/data/wire/mesh-1.hex"].assert_eq(&(lines.join("\n") + "\n"));
 }
 
 /// Task `id` on node 2 with a hostname.
@@ -528,7 +528,7 @@ fn hostnames_are_sent_from_level_6() {
     let bytes = encode("db", 6);
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update("db"));
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    expect_file!["../../../../tests/data/wire/hostnames-level-6.txt"]
+    expect_file!["../../../tests/data/wire/hostnames-level-6.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
 }
 
@@ -576,7 +576,7 @@ fn fallback_flags_are_sent_from_level_8() {
     let bytes = wire::encode_mesh(&with, 8).unwrap();
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), with);
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    expect_file!["../../../../tests/data/wire/fallback-level-8.txt"]
+    expect_file!["../../../tests/data/wire/fallback-level-8.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
 }
 

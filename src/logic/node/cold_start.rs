@@ -1,14 +1,15 @@
 //! Detects a cold start of the cluster, after which its leader waits for late nodes
-//! ([`crate::logic::failover`]).
+//! ([`crate::failover`]).
 //!
 //! A manager takes it for a cold start when it finds a leader after its own start, or after a long
 //! time without one. Every manager keeps track, because the first leader may not last.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::failover::RETURN_TIMEOUT;
-use crate::model::node::NodeState;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::node::NodeState;
+
+use crate::failover::RETURN_TIMEOUT;
 
 /// An election takes less than this. A longer time without a leader is an outage of the cluster.
 const OUTAGE_AFTER: Span = Span::from_secs(10);

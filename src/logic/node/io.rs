@@ -2,21 +2,22 @@
 
 use std::net::SocketAddr;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Time;
-use crate::logic::manager::io::{Command, CommandError, Reply};
-use crate::logic::manager::{self, Manager};
-use crate::logic::security::admission::Candidate;
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::logic::worker::queue;
-use crate::logic::worker_session::{self, ShutdownReason};
-use crate::logic::{dispatcher, standby, volume_moves};
-use crate::model::event::Event;
-use crate::model::node::{Availability, NodeDescription, Role};
-use crate::model::protocol::peer::{CertificateId, CloseReason, Refusal};
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::unlock_key::UnlockKey;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Time;
+use skep_model::event::Event;
+use skep_model::node::{Availability, NodeDescription, Role};
+use skep_model::protocol::peer::{CertificateId, CloseReason, Refusal};
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::unlock_key::UnlockKey;
+
+use crate::manager::io::{Command, CommandError, Reply};
+use crate::manager::{self, Manager};
+use crate::security::admission::Candidate;
+use crate::security::trust::{StoredTrust, TrustRecord};
+use crate::worker::queue;
+use crate::worker_session::{self, ShutdownReason};
+use crate::{dispatcher, standby, volume_moves};
 
 pub type CommandResult = Result<Reply, CommandError>;
 

@@ -3,23 +3,24 @@
 
 use std::collections::VecDeque;
 
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Time;
+use skep_model::node::{Availability, Role};
+
 use super::Context;
 use super::cold_start::ColdStart;
 use super::io::{CommandResult, Input, Output, SecurityOutput, StorageResult};
 use super::proposals::{Proposals, Purpose, Waiter};
 use super::security::Security;
 use super::start_alone::StartAlone;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Time;
-use crate::logic::cluster_events::{self, ClusterEvents};
-use crate::logic::dispatcher::io::Input as Dispatch;
-use crate::logic::dispatcher::{self, Dispatcher};
-use crate::logic::manager::io::{Command, CommandError};
-use crate::logic::manager::{self, Manager};
-use crate::logic::security::admission::{self, Candidate};
-use crate::logic::security::rotation::Rotation;
-use crate::logic::{standby, volume_moves, worker, worker_session};
-use crate::model::node::{Availability, Role};
+use crate::cluster_events::{self, ClusterEvents};
+use crate::dispatcher::io::Input as Dispatch;
+use crate::dispatcher::{self, Dispatcher};
+use crate::manager::io::{Command, CommandError};
+use crate::manager::{self, Manager};
+use crate::security::admission::{self, Candidate};
+use crate::security::rotation::Rotation;
+use crate::{standby, volume_moves, worker, worker_session};
 
 #[derive(Debug)]
 pub(super) struct LocalManager {

@@ -1,13 +1,14 @@
 //! The part of a node that every role has: the worker, and its session with the leader.
 
+use skep_base::time::Time;
+use skep_model::node::Role;
+use skep_model::protocol::peer::Refusal;
+
 use super::io::{Output, SecurityOutput};
-use crate::base::time::Time;
-use crate::logic::manager::Manager;
-use crate::logic::worker::io::Input;
-use crate::logic::worker::queue::WorkerQueue;
-use crate::logic::worker_session::{self, WorkerSession};
-use crate::model::node::Role;
-use crate::model::protocol::peer::Refusal;
+use crate::manager::Manager;
+use crate::worker::io::Input;
+use crate::worker::queue::WorkerQueue;
+use crate::worker_session::{self, WorkerSession};
 
 #[derive(Debug)]
 pub(super) struct LocalWorker {

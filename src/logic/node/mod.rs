@@ -24,6 +24,14 @@ mod tests;
 
 use std::net::SocketAddr;
 
+use skep_base::id::NodeId;
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Time};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::node::Role;
+use skep_model::protocol::peer::{ManagerAddress, Refusal};
+use skep_model::security::unlock_key::UnlockKey;
+
 use self::cold_start::ColdStart;
 use self::io::{Environment, Input, Output, StorageResult};
 use self::local_manager::LocalManager;
@@ -31,21 +39,14 @@ use self::local_worker::LocalWorker;
 pub use self::proposals::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use self::quorum::LeaveRefusal;
 use self::role::RoleState;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Time};
-use crate::logic::manager::{self, Manager};
-use crate::logic::restore::LocalState;
-use crate::logic::security::trust::TrustRecord;
-use crate::logic::standby;
-use crate::logic::volume_moves::{self, Coordinator};
-use crate::logic::worker::queue::{self, WorkerQueue};
-use crate::logic::worker::{self, Worker};
-use crate::logic::worker_session::WorkerSession;
-use crate::model::cluster::BootstrapOptions;
-use crate::model::node::Role;
-use crate::model::protocol::peer::{ManagerAddress, Refusal};
-use crate::model::security::unlock_key::UnlockKey;
+use crate::manager::{self, Manager};
+use crate::restore::LocalState;
+use crate::security::trust::TrustRecord;
+use crate::standby;
+use crate::volume_moves::{self, Coordinator};
+use crate::worker::queue::{self, WorkerQueue};
+use crate::worker::{self, Worker};
+use crate::worker_session::WorkerSession;
 
 /// The recovered state that a node starts from.
 #[derive(Debug)]

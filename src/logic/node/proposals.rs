@@ -7,16 +7,17 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::{Span, Time};
+use skep_model::node::{Availability, Role};
+
 use super::Context;
 use super::io::{CommandResult, Output};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::{Span, Time};
-use crate::logic::dispatcher::io::SessionId;
-use crate::logic::manager::io::{Command, CommandError, Input, Reply};
-use crate::logic::manager::{self, Manager};
-use crate::logic::volume_moves::io::Ticket;
-use crate::model::node::{Availability, Role};
+use crate::dispatcher::io::SessionId;
+use crate::manager::io::{Command, CommandError, Input, Reply};
+use crate::manager::{self, Manager};
+use crate::volume_moves::io::Ticket;
 
 /// The message for a request that finds a queue full.
 pub const BUSY: &str = "the daemon is busy: too many pending requests, try again";

@@ -1,13 +1,14 @@
 //! Explains quorum to users: why a cluster has no leader, and why a manager may not leave.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::dispatcher::is_sole_manager;
-use crate::logic::manager::Manager;
-use crate::model::address::host_of;
-use crate::model::node::{NodeState, Role};
-use crate::model::protocol::peer::ManagerAddress;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::address::host_of;
+use skep_model::node::{NodeState, Role};
+use skep_model::protocol::peer::ManagerAddress;
+
+use crate::dispatcher::is_sole_manager;
+use crate::manager::Manager;
 
 /// A manager counts as missing after this long without a gossip heartbeat.
 const MISSING_AFTER: Span = Span::from_secs(3);

@@ -4,8 +4,9 @@
 //! the next manager receives the cluster's state from the leader. A removed node keeps its files
 //! until it leaves, so its log is only marked as retired.
 
+use skep_model::node::Role;
+
 use super::io::{Output, StorageJob};
-use crate::model::node::Role;
 
 #[derive(Debug)]
 pub(super) struct RoleState {

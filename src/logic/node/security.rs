@@ -3,13 +3,13 @@
 
 use super::Context;
 use super::io::{Output, SecurityOutput, StorageJob};
-use crate::logic::dispatcher::Dispatcher;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::Command;
-use crate::logic::security::autolock::{self, AutolockReconciler};
-use crate::logic::security::rotation::{self, Rotation};
-use crate::logic::security::trust::{self, StoredTrust, TrustRecord};
-use crate::logic::store::Store;
+use crate::dispatcher::Dispatcher;
+use crate::manager::Manager;
+use crate::manager::io::Command;
+use crate::security::autolock::{self, AutolockReconciler};
+use crate::security::rotation::{self, Rotation};
+use crate::security::trust::{self, StoredTrust, TrustRecord};
+use crate::store::Store;
 
 #[derive(Debug, Default)]
 pub(super) struct Security {

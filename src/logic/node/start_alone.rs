@@ -2,15 +2,16 @@
 //!
 //! With two voters, every committed entry is in both logs. The end of this node's log therefore shows
 //! any promotion, except that of a takeover. The user has accepted that risk with
-//! [`Settings::start_alone_after`](crate::model::standby::Settings). The worker still holds each task
+//! [`Settings::start_alone_after`](skep_model::standby::Settings). The worker still holds each task
 //! that has a lease.
+
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::standby::Phase;
 
 use super::Context;
 use super::io::Output;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::manager::Manager;
-use crate::model::standby::Phase;
+use crate::manager::Manager;
 
 /// How often the link is checked during the wait.
 const LINK_INTERVAL: Span = Span::from_secs(1);

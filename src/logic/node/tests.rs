@@ -1,22 +1,25 @@
 //! Tests of one node whose log writes succeed at once. The simulator covers clusters.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{ClusterId, NodeId, RequestId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::cluster::Fence;
+use skep_model::node::{NodeDescription, Role};
+use skep_model::protocol::peer::{CertificateId, Refusal};
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::join_token::RootDigest;
+use skep_model::security::unlock_key::UnlockKey;
+
 use super::io::{Environment, Input, Output, SecurityOutput, StorageJob, StorageResult};
 use super::{Config, LEADERLESS_TIMEOUT, Node};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{ClusterId, NodeId, RequestId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::{Assignments, Command, CommandError, Fence};
-use crate::logic::manager::{self, Manager};
-use crate::logic::security::trust::{StoredTrust, TrustRecord};
-use crate::logic::worker::queue::{self, WorkerQueue};
-use crate::logic::worker::{self, Worker};
-use crate::model::cluster::{BootstrapOptions, FEATURE_LEVEL};
-use crate::model::node::{NodeDescription, Role};
-use crate::model::protocol::peer::{CertificateId, Refusal};
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::join_token::RootDigest;
-use crate::model::security::unlock_key::UnlockKey;
+use crate::fixture;
+use crate::manager::io::{Assignments, Command, CommandError};
+use crate::manager::{self, Manager};
+use crate::security::trust::{StoredTrust, TrustRecord};
+use crate::worker::queue::{self, WorkerQueue};
+use crate::worker::{self, Worker};
 
 const ID: NodeId = NodeId::new(1);
 

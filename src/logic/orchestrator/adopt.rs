@@ -7,11 +7,12 @@
 //! the chain is rejected: the worker sees this in the base's desired state, stops the chain, and
 //! reports when the address is free.
 
+use skep_base::id::TaskId;
+use skep_model::object::Meta;
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::transaction::Transaction;
-use crate::base::id::TaskId;
-use crate::logic::worker::CHAIN_MAX;
-use crate::model::object::Meta;
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::worker::CHAIN_MAX;
 
 /// The error for a task whose final status the worker has lost.
 const ERR_STATUS_LOST: &str = "how it ended is not known any more";

@@ -1,16 +1,17 @@
-//! Passes a container from one task of its slot to the next ([`crate::model::container`]), and stops
+//! Passes a container from one task of its slot to the next ([`skep_model::container`]), and stops
 //! and starts single replicas.
 //!
 //! A container is no claimed data: its slot prefers its node, and gets a new one anywhere else.
 
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
+use skep_model::kind::StartMode;
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::Transaction;
 use super::{ServiceState, WakeTime};
-use crate::base::id::TaskId;
-use crate::base::time::Span;
-use crate::model::container::{ContainerStanding, LEVEL, ReplicaCommand};
-use crate::model::kind::StartMode;
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
 
 /// How long a client has to read the ID and the status of a container with `--rm`.
 const REMOVAL_DELAY: Span = Span::from_secs(3);

@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_model::container::ContainerStanding;
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::service::TaskSpec;
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::{SlotKey, Transaction};
 use super::{nodes, restart};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Span;
-use crate::model::container::ContainerStanding;
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::TaskSpec;
-use crate::model::task::{Task, TaskState};
 
 /// Ensures one task on each eligible node, and shuts down tasks on the others.
 pub(super) fn reconcile_global(tx: &mut Transaction<'_>) {

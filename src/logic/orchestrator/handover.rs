@@ -15,15 +15,16 @@
 //! **Invariant:** a successor that fails to prepare never causes the old task to stop. The
 //! exception is the restart of a container, whose writable layer only one task can mount.
 
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::{Mode, MountKind, PublishMode, TaskSpec};
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::Transaction;
 use super::{moves, restart, update, volumes};
-use crate::base::id::TaskId;
-use crate::base::time::Span;
-use crate::logic::data::exclusive_volume;
-use crate::logic::store::Store;
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::{Mode, MountKind, PublishMode, TaskSpec};
-use crate::model::task::{Task, TaskState};
+use crate::data::exclusive_volume;
+use crate::store::Store;
 
 /// Whether an update keeps this outdated task until its successor is prepared.
 pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {

@@ -8,13 +8,14 @@
 //! **Invariant:** of a replicated job's run, at most `max_concurrent` slots hold a wanted,
 //! unfinished task, and every slot is below `total`.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::TaskId;
+use skep_base::time::{Span, Wall};
+use skep_model::service::{JobStatus, Mode, RestartCondition, Service};
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::{SlotKey, Transaction};
 use super::{global, nodes, restart};
-use crate::base::collections::BTreeSet;
-use crate::base::id::TaskId;
-use crate::base::time::{Span, Wall};
-use crate::model::service::{JobStatus, Mode, RestartCondition, Service};
-use crate::model::task::{Task, TaskState};
 
 /// The job status after a service is created or updated, which starts the next run. `None` for
 /// other modes.

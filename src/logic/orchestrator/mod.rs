@@ -12,7 +12,7 @@ mod adopt;
 mod containers;
 mod global;
 mod handover;
-pub mod jobs;
+pub(crate) mod jobs;
 mod moves;
 mod nodes;
 mod placement;
@@ -27,7 +27,11 @@ mod transaction;
 mod update;
 mod volumes;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{ServiceId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_model::service::{Mode, Service};
+use skep_model::task::TaskState;
 
 pub(crate) use self::adopt::{RestartChain, adopt};
 pub(crate) use self::containers::execute as execute_replica_command;
@@ -35,21 +39,16 @@ pub(crate) use self::moves::{check_start as check_move, execute as execute_move_
 pub(crate) use self::nodes::{
     ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all,
 };
-pub use self::reaper::limit as history_limit;
+pub(crate) use self::reaper::limit as history_limit;
 pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
 pub(crate) use self::schedule::job_status;
 pub(crate) use self::standby::execute as execute_standby_command;
 pub use self::transaction::Transaction;
 pub(crate) use self::transaction::{satisfies_constraints, status};
+use self::update::Progress;
 pub(crate) use self::volumes::{
     execute as execute_claim_command, release as release_volume, stop_unsafe_tasks, update_records,
 };
-
-use self::update::Progress;
-use crate::base::id::{ServiceId, TaskId};
-use crate::base::time::{Span, Time};
-use crate::model::service::{Mode, Service};
-use crate::model::task::TaskState;
 
 /// Per-service in-memory state.
 #[derive(Clone, Debug, Default)]
@@ -93,12 +92,12 @@ pub struct WakeTime(Option<Time>);
 
 impl WakeTime {
     /// Wakes no later than `time`.
-    pub fn at(&mut self, time: Time) {
+    pub(crate) fn at(&mut self, time: Time) {
         self.0 = Some(self.0.map_or(time, |old| old.min(time)));
     }
 
     #[must_use]
-    pub const fn time(self) -> Option<Time> {
+    pub(crate) const fn time(self) -> Option<Time> {
         self.0
     }
 }
@@ -204,7 +203,7 @@ fn reconcile_slots(
 }
 
 /// Removes the tasks of a deleted service. Returns when to call this again.
-pub fn remove_all(
+pub(crate) fn remove_all(
     tx: &mut Transaction<'_>,
     service: ServiceId,
     service_state: &mut ServiceState,

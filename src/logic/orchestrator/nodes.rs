@@ -29,18 +29,19 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::service::{Service, UpdateState};
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::transaction::{SlotKey, Transaction, satisfies_constraints};
 use super::{ServiceState, WakeTime};
 use super::{handover, moves, placement, restart, update, volumes};
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::{Span, Time};
-use crate::logic::failover::RETURN_TIMEOUT;
-use crate::logic::scheduler;
-use crate::logic::store::Store;
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::{Service, UpdateState};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::failover::RETURN_TIMEOUT;
+use crate::scheduler;
+use crate::store::Store;
 
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
 /// `dispatcher` defaultNodeDownPeriod).

@@ -4,18 +4,19 @@
 //! one of its slot to stop may be assigned in that task's place, counting on its host ports and
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
+use skep_base::id::{NodeId, TaskId};
+use skep_model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE};
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::Mode;
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
 use super::{containers, handover, moves, restart, standby, update, volumes};
-use crate::base::id::{NodeId, TaskId};
-use crate::logic::data::image_volumes::keeps_image_volumes;
-use crate::logic::data::locate::{group_nodes, locate};
-use crate::logic::data::named_mounts;
-use crate::logic::scheduler::MemoryPolicy;
-use crate::logic::{allocator, scheduler};
-use crate::model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE};
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::Mode;
-use crate::model::task::{Task, TaskState};
+use crate::data::image_volumes::keeps_image_volumes;
+use crate::data::locate::{group_nodes, locate};
+use crate::data::named_mounts;
+use crate::scheduler::MemoryPolicy;
+use crate::{allocator, scheduler};
 
 /// Placement hints that a new task inherits from its slot.
 #[derive(Default)]

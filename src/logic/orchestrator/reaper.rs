@@ -2,10 +2,11 @@
 //!
 //! A scheduled job keeps all attempts of a run, even beyond the history limit.
 
+use skep_model::service::ServiceSpec;
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::Transaction;
 use super::{containers, jobs};
-use crate::model::service::ServiceSpec;
-use crate::model::task::{Task, TaskState};
 
 /// The cap on a slot's history, also for an unlimited setting. A `max_attempts` above it is never
 /// reached.
@@ -13,7 +14,7 @@ const HISTORY_MAX: usize = 1_000;
 
 /// How many finished tasks a slot keeps (swarmkit `orchestrator/taskreaper`). A negative limit
 /// means unlimited.
-pub fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
+pub(crate) fn limit(spec: &ServiceSpec, cluster_limit: i64) -> usize {
     let attempts = spec.task.restart.max_attempts;
     let requested =
         if attempts > 0 && (spec.schedule.is_none() || attempts >= cluster_limit.cast_unsigned()) {

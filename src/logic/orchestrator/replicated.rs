@@ -2,15 +2,16 @@
 
 use std::cmp::Reverse;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_model::container::ContainerStanding;
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::{SlotKey, Transaction};
 use super::{restart, update, volumes};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Span;
-use crate::logic::data::image_volumes;
-use crate::logic::data::named_mounts;
-use crate::model::container::ContainerStanding;
-use crate::model::task::{Task, TaskState};
+use crate::data::image_volumes;
+use crate::data::named_mounts;
 
 /// Scales up into the lowest free slots. For scaling down, see `surplus_slots`.
 pub(super) fn scale(tx: &mut Transaction<'_>, replicas: u64) {

@@ -13,14 +13,15 @@
 //! a manager restart. The window uses the tasks' wall-clock exit times; a clock jump can only lower
 //! the count.
 
+use skep_base::id::TaskId;
+use skep_base::time::{Span, Time, Wall};
+use skep_model::service::{RestartCondition, RestartPolicy, Service};
+use skep_model::task::{Task, TaskState};
+
 use super::nodes::{self, StartBlocker};
 use super::transaction::{SlotKey, Transaction};
 use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
-use crate::base::id::TaskId;
-use crate::base::time::{Span, Time, Wall};
-use crate::logic::data::exclusive_volume;
-use crate::model::service::{RestartCondition, RestartPolicy, Service};
-use crate::model::task::{Task, TaskState};
+use crate::data::exclusive_volume;
 
 /// How long a successor waits for its predecessor to stop. There is no limit if it needs that
 /// task's volume, ports or reservations.
@@ -312,9 +313,10 @@ pub(super) fn promote(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+    use skep_model::fixture;
+
     use super::*;
-    use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-    use crate::model::fixture;
 
     #[test]
     fn only_failures_under_the_default_policy_count_for_a_minute() {

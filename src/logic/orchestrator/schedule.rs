@@ -8,14 +8,15 @@
 //! job and may overlap a run. A manager that starts from an old disk image makes one run for the
 //! times that it does not remember. Between runs, a schedule causes no polling and no disk write.
 
+use skep_base::collections::BTreeSet;
+use skep_base::time::{Span, Time, Wall};
+use skep_model::node::NodeState;
+use skep_model::service::{JobStatus, Runs, Service, ServiceSpec};
+use skep_model::task::{Task, TaskState};
+
 use super::transaction::Transaction;
 use super::{ServiceState, WakeTime, jobs};
-use crate::base::collections::BTreeSet;
-use crate::base::time::{Span, Time, Wall};
-use crate::logic::store::Store;
-use crate::model::node::NodeState;
-use crate::model::service::{JobStatus, Runs, Service, ServiceSpec};
-use crate::model::task::{Task, TaskState};
+use crate::store::Store;
 
 /// A run counts as missed this long after its due time.
 const LATE_AFTER: Span = Span::from_secs(30);

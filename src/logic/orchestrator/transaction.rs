@@ -5,27 +5,28 @@
 
 use std::rc::Rc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::wire::WireError;
+use skep_base::id::{NodeId, ResourceId, ServiceId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::entry::Change;
+use skep_model::node::{Node, NodeDescription, NodeState};
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::resource::Resource;
+use skep_model::service::{Labels, Mode, Service};
+use skep_model::standby::{self, Standby};
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::volume;
+use skep_model::volume_move::{self, VolumeMove};
+
 use super::jobs;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ResourceId, ServiceId, TaskId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::allocator::AddressPicker;
-use crate::logic::data::{Catalog, VolumeRecord, image_volumes};
-use crate::logic::scheduler::constraint::Constraint;
-use crate::logic::scheduler::{NodeTable, Overlay};
-use crate::logic::store::Store;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::encoding::wire::WireError;
-use crate::model::entry::Change;
-use crate::model::node::{Node, NodeDescription, NodeState};
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::resource::Resource;
-use crate::model::service::{Labels, Mode, Service};
-use crate::model::standby::{self, Standby};
-use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume;
-use crate::model::volume_move::{self, VolumeMove};
+use crate::allocator::AddressPicker;
+use crate::data::{Catalog, VolumeRecord, image_volumes};
+use crate::scheduler::constraint::Constraint;
+use crate::scheduler::{NodeTable, Overlay};
+use crate::store::Store;
 
 /// Identifies a task's slot: a number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -172,7 +173,7 @@ impl<'a> Transaction<'a> {
 
     /// Reads a task, including uncommitted changes.
     #[must_use]
-    pub fn task(&self, id: TaskId) -> Option<&Task> {
+    pub(crate) fn task(&self, id: TaskId) -> Option<&Task> {
         match self.tasks.get(&id) {
             Some(modified) => modified.as_ref(),
             None => self.store.task(id).map(AsRef::as_ref),

@@ -7,20 +7,21 @@
 //!
 //! A slot whose new task finds no node is parked, and does not count toward the parallelism.
 
-use super::restart::{exited_on_its_own, may_reschedule};
-use super::transaction::{SlotKey, Transaction};
-use super::{WakeTime, global, handover};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::base::time::{Span, Time};
-use crate::logic::allocator;
-use crate::logic::data::exclusive_volume;
-use crate::model::service::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::time::{Span, Time};
+use skep_model::service::{
     FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
     UpdateStatus,
 };
-use crate::model::task::{Task, TaskState};
-use crate::model::update_labels::PREVIOUS_IMAGE;
+use skep_model::task::{Task, TaskState};
+use skep_model::update_labels::PREVIOUS_IMAGE;
+
+use super::restart::{exited_on_its_own, may_reschedule};
+use super::transaction::{SlotKey, Transaction};
+use super::{WakeTime, global, handover};
+use crate::allocator;
+use crate::data::exclusive_volume;
 
 /// Added to the delay when that is at least as long as the monitor period.
 const MONITOR_MARGIN: Span = Span::from_secs(1);

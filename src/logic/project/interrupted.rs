@@ -1,11 +1,12 @@
 //! Reports the commands that have left a project halfway, each with the command that ends the alarm.
 
+use skep_model::compose_labels::SERVICE;
+use skep_model::project_record::ProjectRecord;
+use skep_model::service::Service;
+use skep_model::update_labels::UpdateLabels;
+use skep_model::volume::argument;
+
 use super::Project;
-use crate::model::compose_labels::SERVICE;
-use crate::model::project_record::ProjectRecord;
-use crate::model::service::Service;
-use crate::model::update_labels::UpdateLabels;
-use crate::model::volume::argument;
 
 impl<'a> Project<'a> {
     pub(super) fn stopped_by_backup(&self) -> impl Iterator<Item = &'a Service> {

@@ -9,20 +9,21 @@ mod interrupted;
 mod relocation;
 mod standby;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::engine::project::{
+    LeftOut, ProjectFolder, ProjectGroup, ProjectNotice, ProjectState,
+};
+use skep_model::host_path::may_hold_data;
+use skep_model::kind::ServiceKind;
+use skep_model::local_data::{LABEL_NAMESPACE, contains, parse_volume_name};
+use skep_model::project_record::{Folder, ProjectRecord};
+use skep_model::service::Service;
+use skep_model::volume::{Claim, argument, is_bind};
+
 use super::data::locate::followed_claim;
 use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
 use super::orchestrator::satisfies_constraints;
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::model::engine::project::{
-    LeftOut, ProjectFolder, ProjectGroup, ProjectNotice, ProjectState,
-};
-use crate::model::host_path::may_hold_data;
-use crate::model::kind::ServiceKind;
-use crate::model::local_data::{LABEL_NAMESPACE, contains, parse_volume_name};
-use crate::model::project_record::{Folder, ProjectRecord};
-use crate::model::service::Service;
-use crate::model::volume::{Claim, argument, is_bind};
 
 #[derive(Debug)]
 pub struct Project<'a> {

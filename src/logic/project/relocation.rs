@@ -1,14 +1,15 @@
 //! Checks the move of a whole project before any of it begins. The leader checks each group again.
 
+use skep_base::id::NodeId;
+use skep_model::service::{Mode, Service};
+use skep_model::standby::{Freshness, Goal};
+use skep_model::task::Task;
+
 use super::{Part, Project};
-use crate::base::id::NodeId;
-use crate::logic::data::{Member, sample_task};
-use crate::logic::orchestrator::check_move;
-use crate::logic::scheduler::meets_constraints;
-use crate::logic::standby::plan::Plan;
-use crate::model::service::{Mode, Service};
-use crate::model::standby::{Freshness, Goal};
-use crate::model::task::Task;
+use crate::data::{Member, sample_task};
+use crate::orchestrator::check_move;
+use crate::scheduler::meets_constraints;
+use crate::standby::plan::Plan;
 
 impl<'a> Project<'a> {
     /// The single replicas without data that may run on `to`. One that joins the namespaces of another

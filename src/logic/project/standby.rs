@@ -3,17 +3,18 @@
 //! The groups on one node share one standby, and so one instant. Existing standbys stay as they are,
 //! and the first one on each node takes the groups that have none.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::engine::project::{LeftOut, ProjectStandby};
+use skep_model::engine::standby::{StandbyRequest, StandbySettings};
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::contains;
+use skep_model::project_record::StandbyWish;
+use skep_model::standby::{LABEL_EXCLUDE, PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
+use skep_model::volume::argument;
+
 use super::{Part, Project};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::standby::request::is_left_out;
-use crate::model::engine::project::{LeftOut, ProjectStandby};
-use crate::model::engine::standby::{StandbyRequest, StandbySettings};
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::contains;
-use crate::model::project_record::StandbyWish;
-use crate::model::standby::{LABEL_EXCLUDE, PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
-use crate::model::volume::argument;
+use crate::standby::request::is_left_out;
 
 impl<'a> Project<'a> {
     /// The standbys that copy a part, or will with their next round.

@@ -13,16 +13,16 @@
 //! image and holds services without need.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::Since;
+use skep_base::encoding::wire::{self, Kind};
+use skep_base::id::{NodeId, ResourceId, ServiceId};
+use skep_model::cluster::Fence;
+use skep_model::object::Object;
+use skep_model::resource::Resource;
+use skep_model::restore::FENCES_KIND;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ResourceId, ServiceId};
-use crate::logic::store::Store;
-use crate::model::cluster::Fence;
-use crate::model::encoding::schema::Since;
-use crate::model::encoding::wire::{self, Kind};
-use crate::model::object::Object;
-use crate::model::resource::Resource;
-use crate::model::restore::FENCES_KIND;
+use crate::store::Store;
 
 const RESOURCE_NAME: &str = "cluster";
 
@@ -106,9 +106,9 @@ mod tests {
 
     #[test]
     fn record_format_is_stable() {
-        expect_test::expect_file!["../../../../tests/data/wire/fence-record-1.hex"]
+        expect_test::expect_file!["../../../tests/data/wire/fence-record-1.hex"]
             .assert_eq(&encoded_record(Vec::new()));
-        expect_test::expect_file!["../../../../tests/data/wire/fence-record-level-11.hex"]
+        expect_test::expect_file!["../../../tests/data/wire/fence-record-level-11.hex"]
             .assert_eq(&encoded_record(vec![ServiceId::new(5)]));
     }
 
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(FenceRecord::with_removal(&store, ServiceId::new(1), 10), None);
         for id in 1..=101 {
             let object = FenceRecord::with_removal(&store, ServiceId::new(id), 11).unwrap();
-            crate::logic::restore::apply(&mut store, vec![object], <_>::default());
+            crate::restore::apply(&mut store, vec![object], <_>::default());
         }
         let latest: Vec<_> = (2..=101).map(ServiceId::new).collect();
         assert_eq!(FenceRecord::read(&store).removed_services, latest);

@@ -32,38 +32,39 @@ pub mod takeover;
 mod tests;
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::schema::Advisory;
+use skep_base::encoding::wire::{CodecError, parse_frame};
+use skep_base::encoding::wire::{Kind, WireError};
+use skep_base::id::{NodeId, ResourceId};
+use skep_base::time::{Span, Wall};
+use skep_model::address::stored_address;
+use skep_model::cluster::{Cluster, Fence};
+use skep_model::engine::restore::{HeldService, MissingNode, RestoreStatus};
+use skep_model::entry::{Change, Entry};
+use skep_model::network::Network;
+use skep_model::node::{Availability, Node, NodeDescription, Role};
+use skep_model::object::{Meta, Object};
+use skep_model::protocol::peer::ManagerAddress;
+use skep_model::resource::Resource;
+use skep_model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
+use skep_model::service::{ContainerSpec, Labels, Service, UpdateState};
+use skep_model::standby::ReportedCopy;
+use skep_model::status::Hold;
+use skep_model::task::Task;
+use skep_model::volume;
+use skep_model::volume_move::{self, Phase, VolumeMove};
 
 pub(crate) use self::fences::{FenceRecord, exceeds};
 pub(crate) use self::merge::merge;
-use crate::base::id::{NodeId, ResourceId};
-use crate::base::time::{Span, Wall};
-use crate::logic::codec::{self, CodecError};
-use crate::logic::data::VolumeRecord;
-use crate::logic::data::{Catalog, copy_problem, local_data};
-use crate::logic::mesh::MeshRecord;
-use crate::logic::orchestrator::satisfies_constraints;
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::logic::worker::Worker;
-use crate::model::address::stored_address;
-use crate::model::cluster::{Cluster, FEATURE_LEVEL, Fence};
-use crate::model::encoding::schema::Advisory;
-use crate::model::encoding::wire::{Kind, WireError};
-use crate::model::engine::restore::{HeldService, MissingNode, RestoreStatus};
-use crate::model::entry::{Change, Entry};
-use crate::model::network::Network;
-use crate::model::node::{Availability, Node, NodeDescription, Role};
-use crate::model::object::{Meta, Object};
-use crate::model::protocol::peer::ManagerAddress;
-use crate::model::resource::Resource;
-use crate::model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
-use crate::model::service::{ContainerSpec, Labels, Service, UpdateState};
-use crate::model::standby::ReportedCopy;
-use crate::model::status::Hold;
-use crate::model::task::Task;
-use crate::model::volume;
-use crate::model::volume_move::{self, Phase, VolumeMove};
+use crate::codec;
+use crate::data::VolumeRecord;
+use crate::data::{Catalog, copy_problem, local_data};
+use crate::mesh::MeshRecord;
+use crate::orchestrator::satisfies_constraints;
+use crate::store::{INTERNAL_REQUEST, Store};
+use crate::worker::Worker;
 
 /// How long a leader waits for the workers before it replaces their tasks.
 pub(crate) const WORKER_TIMEOUT: Span = Span::from_secs(120);
@@ -127,7 +128,7 @@ impl LocalState {
     /// Whether a node with this fence reports its state to a leader of this epoch. A manager of an
     /// earlier epoch was left behind by a recovery.
     #[must_use]
-    pub const fn is_disclosed(fence: Fence, epoch: u64) -> bool {
+    pub(crate) const fn is_disclosed(fence: Fence, epoch: u64) -> bool {
         epoch >= fence.epoch
     }
 
@@ -139,7 +140,7 @@ impl LocalState {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
-        let frame = codec::parse_frame(bytes, LOCAL_STATE_BYTES_MAX)?;
+        let frame = parse_frame(bytes, LOCAL_STATE_BYTES_MAX)?;
         frame.decode(Kind::LOCAL_STATE, LOCAL_STATE_VERSION).map_err(CodecError::Wire)
     }
 }
@@ -234,7 +235,7 @@ fn apply(store: &mut Store, objects: Vec<Object>, time: Wall) {
 
 /// The record of the latest restore, if the cluster was ever restored.
 #[must_use]
-pub fn read(store: &Store) -> Option<RestoreRecord> {
+pub(crate) fn read(store: &Store) -> Option<RestoreRecord> {
     RestoreRecord::decode(&store.resource_named(RESOURCE_KIND, RESOURCE_NAME)?.payload).ok()
 }
 
@@ -257,7 +258,7 @@ pub(crate) fn needs_merge(store: &Store, node: NodeId) -> bool {
 
 /// Whether a node has neither reconnected nor been removed since a restore.
 #[must_use]
-pub fn has_missing_nodes(store: &Store) -> bool {
+pub(crate) fn has_missing_nodes(store: &Store) -> bool {
     read(store).is_some_and(|record| record.pending.iter().any(|id| store.node(*id).is_some()))
 }
 

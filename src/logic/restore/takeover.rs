@@ -3,23 +3,25 @@
 //! A takeover has no state of its own. It forces a new cluster or restores a backup, and then
 //! promotes standbys. [`plan`] derives the remaining promotions from the store.
 
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::schema;
+use skep_base::id::{NodeId, ResourceId};
+use skep_base::time::Wall;
+use skep_model::address::host_of;
+use skep_model::cluster::Cluster;
+use skep_model::engine::restore::{LostNode, Promotion, StrandedData, TakeoverPlan};
+use skep_model::node::{Node, NodeSpec, Role};
+use skep_model::object::{Meta, Object};
+use skep_model::service::Service;
+use skep_model::standby::{Freshness, Phase, RESOURCE_KIND, Standby};
+use skep_model::status::Hold;
+use skep_model::volume::Claim;
+
 use super::merge::removed_nodes;
 use super::{ReturningNode, apply, hold_reason, merge, read, rebuild, resource_object, to_object};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ResourceId};
-use crate::base::time::Wall;
-use crate::logic::data::{Catalog, Group, VolumeRecord};
-use crate::logic::store::Store;
-use crate::model::address::host_of;
-use crate::model::cluster::{Cluster, FEATURE_LEVEL};
-use crate::model::encoding::schema;
-use crate::model::engine::restore::{LostNode, Promotion, StrandedData, TakeoverPlan};
-use crate::model::node::{Node, NodeSpec, Role};
-use crate::model::object::{Meta, Object};
-use crate::model::service::Service;
-use crate::model::standby::{Freshness, Phase, RESOURCE_KIND, Standby};
-use crate::model::status::Hold;
-use crate::model::volume::Claim;
+use crate::data::{Catalog, Group, VolumeRecord};
+use crate::store::Store;
 
 /// What responds at a node's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

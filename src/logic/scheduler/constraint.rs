@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::model::node::{Node, Role};
+use skep_model::node::{Node, Role};
 
 /// An invalid constraint. `Display` gives Swarm's text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -92,7 +92,7 @@ impl<'a> Constraint<'a> {
     #[must_use]
     pub(crate) fn matches(&self, node: &Node) -> bool {
         let compare = |actual: &str| actual.eq_ignore_ascii_case(self.value) == self.equal;
-        let label = |labels: &crate::model::service::Labels, key: &str| {
+        let label = |labels: &skep_model::service::Labels, key: &str| {
             compare(labels.get(key).map_or("", String::as_str))
         };
         let lower = self.key.to_ascii_lowercase();
@@ -157,7 +157,7 @@ pub(crate) fn normalize_arch(arch: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::fixture;
+    use crate::fixture;
 
     #[test]
     fn constraints_are_read_or_refused_with_swarms_text() {

@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::service::TaskSpec;
+use skep_model::task::Task;
+
 use super::constraint::Constraint;
 use super::{NodeInfo, TASKS_PER_NODE_MAX, platform};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::TaskSpec;
-use crate::model::task::Task;
 
 /// The most nodes that one explanation names.
 const NAMES_MAX: usize = 5;

@@ -1,8 +1,8 @@
 //! Accounting of generic resources, both counted and named (swarmkit `api/genericresource`).
 
-use crate::base::collections::BTreeMap;
-use crate::model::resource::Generic;
-use crate::model::task::Task;
+use skep_base::collections::BTreeMap;
+use skep_model::resource::Generic;
+use skep_model::task::Task;
 
 /// The generic resources that tasks hold on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::ServiceId;
+use skep_model::node::{Node, NodeState};
+use skep_model::resource::Generic;
+use skep_model::service::{Port, PublishMode};
+use skep_model::task::Task;
+
 use super::generic::GenericUsage;
-use crate::base::collections::BTreeMap;
-use crate::base::id::ServiceId;
-use crate::model::node::{Node, NodeState};
-use crate::model::resource::Generic;
-use crate::model::service::{Port, PublishMode};
-use crate::model::task::Task;
 
 /// A node and the resources held by its unfinished tasks.
 #[derive(Clone, Debug)]

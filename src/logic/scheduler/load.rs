@@ -4,10 +4,11 @@
 //! what it reports as available, less a reserve and less what its starting tasks have yet to use. A
 //! node that reports no load is assumed to have room.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, ServiceId};
+use skep_model::load::NodeLoad;
+
 use super::info::NodeInfo;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ServiceId};
-use crate::model::load::NodeLoad;
 
 /// A tenth of a node's memory, within these bounds, is left for the page cache. Without it, the
 /// kernel rereads the programs' code from the disk all the time.

@@ -8,7 +8,7 @@
 //! When to schedule, and volume locations, are decided elsewhere. Invariants: the same nodes and
 //! task give the same result, and the table equals one rebuilt from the store's tasks.
 
-pub mod constraint;
+pub(crate) mod constraint;
 mod filter;
 mod generic;
 mod info;
@@ -17,27 +17,26 @@ mod nodes;
 mod overlay;
 mod platform;
 mod rank;
-pub mod rebalance;
+pub(crate) mod rebalance;
 #[cfg(test)]
 mod tests;
+
+use skep_base::time::Span;
 
 pub(crate) use self::filter::{check_fit, has_devices, meets_constraints, supports_platform};
 pub(crate) use self::info::NodeInfo;
 pub(crate) use self::load::MemoryPolicy;
 pub use self::nodes::NodeTable;
 pub(crate) use self::nodes::reservations_still_fit;
-pub use self::overlay::Overlay;
+pub(crate) use self::overlay::Overlay;
 pub(crate) use self::platform::can_run;
-pub use self::rebalance::rebalance;
-
-use crate::base::time::Span;
 
 /// Maximum number of unfinished tasks per node.
 pub(crate) const TASKS_PER_NODE_MAX: u64 = 1_000;
 
 /// A node ranks last if a service's version failed this often on it within [`FAILURES_WINDOW`]
 /// (swarmkit `scheduler.maxFailures`).
-pub const FAILURES_MAX: usize = 5;
+pub(crate) const FAILURES_MAX: usize = 5;
 
 /// Failures older than this do not count (swarmkit `scheduler.monitorFailures`).
 pub(crate) const FAILURES_WINDOW: Span = Span::from_secs(300);

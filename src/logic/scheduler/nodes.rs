@@ -7,17 +7,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::Wall;
+use skep_model::load::NodeLoad;
+use skep_model::node::{Node, NodeState};
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::task::{Task, TaskState};
+
 use super::info::NodeInfo;
 use super::load::{Loads, MemoryPolicy};
 use super::{FAILURES_MAX, FAILURES_WINDOW};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::store::{Effect, Store, Stored};
-use crate::model::load::NodeLoad;
-use crate::model::node::{Node, NodeState};
-use crate::model::object::ObjectId;
-use crate::model::task::{Task, TaskState};
+use crate::store::{Effect, Store};
 
 /// Failures retained per service version and node. More do not lower the node's rank further.
 const FAILURE_HISTORY_MAX: usize = 4 * FAILURES_MAX;
@@ -48,7 +50,7 @@ struct Failures {
 impl NodeTable {
     /// Builds the table from the store.
     #[must_use]
-    pub fn new(store: &Store, states: &BTreeMap<NodeId, NodeState>) -> Self {
+    pub(crate) fn new(store: &Store, states: &BTreeMap<NodeId, NodeState>) -> Self {
         let mut nodes = Self { states: states.clone(), ..Self::default() };
         nodes.load(store);
         nodes
@@ -96,7 +98,7 @@ impl NodeTable {
 
     /// A node's liveness; `Unknown` if it was never set.
     #[must_use]
-    pub fn state(&self, id: NodeId) -> NodeState {
+    pub(crate) fn state(&self, id: NodeId) -> NodeState {
         self.states.get(&id).copied().unwrap_or(NodeState::Unknown)
     }
 

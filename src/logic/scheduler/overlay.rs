@@ -5,21 +5,22 @@
 
 use std::borrow::Cow;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::Wall;
+use skep_model::node::Availability;
+use skep_model::service::{Port, TaskSpec};
+use skep_model::task::Task;
+
 use super::filter::{self, Candidate, Rejections};
 use super::info::NodeInfo;
 use super::load::MemoryPolicy;
 use super::nodes::{NodeTable, is_active, is_placed};
 use super::rank::{DecisionTree, Rank};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::Wall;
-use crate::model::node::Availability;
-use crate::model::service::{Port, TaskSpec};
-use crate::model::task::Task;
 
 /// A copy-on-write view of the node table.
 #[derive(Debug)]
-pub struct Overlay<'a> {
+pub(crate) struct Overlay<'a> {
     nodes: &'a NodeTable,
     now: Wall,
     /// Nodes that differ from the table.
@@ -56,7 +57,7 @@ impl Group {
 impl<'a> Overlay<'a> {
     /// An overlay without changes.
     #[must_use]
-    pub const fn new(nodes: &'a NodeTable, now: Wall) -> Self {
+    pub(crate) const fn new(nodes: &'a NodeTable, now: Wall) -> Self {
         Self {
             nodes,
             now,
@@ -311,13 +312,13 @@ impl<'a> Overlay<'a> {
 
     /// Whether the node's availability is `active`.
     #[must_use]
-    pub fn is_active(&self, node: NodeId) -> bool {
+    pub(crate) fn is_active(&self, node: NodeId) -> bool {
         let active = |info: &NodeInfo| info.node.spec.availability == Availability::Active;
         self.nodes.infos().get(&node).is_some_and(active)
     }
 
     /// All nodes in id order.
-    pub fn ids(&self) -> impl Iterator<Item = NodeId> + 'a {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> + 'a {
         self.nodes.infos().keys().copied()
     }
 }

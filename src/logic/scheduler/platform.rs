@@ -1,8 +1,9 @@
 //! Which platforms a node runs (containerd `platforms.Only`; `host::images` picks an image's
 //! manifest by the same rules).
 
+use skep_model::node::Platform;
+
 use super::constraint::normalize_arch;
-use crate::model::node::Platform;
 
 /// Whether a node of platform `node` can run `image`. Empty fields match anything: Docker sends no
 /// variant, and no architecture for ARM images.

@@ -1,9 +1,9 @@
 //! Ranks nodes as Swarm does, grouped into branches by placement preference and kept sorted while
 //! tasks are placed (swarmkit `scheduler/decision_tree.go`, `nodeset.go`).
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::model::node::Node;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_model::node::Node;
 
 /// Placement preferences beyond this many are ignored.
 pub(crate) const SPREAD_MAX: usize = 16;

@@ -12,16 +12,17 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::{Mode, MountKind, OnDisconnect, Service, TaskSpec, UpdateState};
+use skep_model::task::{Task, TaskState};
+
 use super::info::NodeInfo;
 use super::load::MemoryPolicy;
 use super::nodes::NodeTable;
 use super::overlay::Overlay;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::store::Store;
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::{Mode, MountKind, OnDisconnect, Service, TaskSpec, UpdateState};
-use crate::model::task::{Task, TaskState};
+use crate::store::Store;
 
 /// Interval between moves, and between checks while a service has not settled.
 pub(crate) const REBALANCE_INTERVAL: Span = Span::from_secs(60);
@@ -31,7 +32,7 @@ pub(crate) const MOVE_TIMEOUT: Span = Span::from_secs(600);
 
 /// The last move. It is held in memory only, so a new leader has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LastMove {
+pub(crate) struct LastMove {
     /// The service of the task.
     pub service: ServiceId,
     /// When the task was picked.
@@ -40,7 +41,7 @@ pub struct LastMove {
 
 /// The result of a rebalance check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RebalanceDecision {
+pub(crate) struct RebalanceDecision {
     /// The task to move now.
     pub task: Option<(ServiceId, TaskId)>,
     /// When to check again; `None` if nothing can improve until a node or service changes.
@@ -49,7 +50,7 @@ pub struct RebalanceDecision {
 
 /// Picks the task to move now, if any.
 #[must_use]
-pub fn rebalance(
+pub(crate) fn rebalance(
     store: &Store,
     nodes: &NodeTable,
     now: Now,

@@ -6,14 +6,15 @@
 //! **Invariant:** a certificate is issued only after the node is committed to the store. A renewed
 //! one carries the node's role from the store.
 
-use crate::base::id::{NodeId, RequestId};
-use crate::logic::manager::io::{Command, CommandError, Reply};
-use crate::logic::manager::{Manager, TooOld};
-use crate::logic::security::trust::TrustRecord;
-use crate::logic::store::Store;
-use crate::model::address::host_of;
-use crate::model::node::{Availability, NodeDescription, NodeSpec, Role};
-use crate::model::protocol::peer::Refusal;
+use skep_base::id::{NodeId, RequestId};
+use skep_model::address::host_of;
+use skep_model::node::{Availability, NodeDescription, NodeSpec, Role};
+use skep_model::protocol::peer::Refusal;
+
+use crate::manager::io::{Command, CommandError, Reply};
+use crate::manager::{Manager, TooOld};
+use crate::security::trust::TrustRecord;
+use crate::store::Store;
 
 /// A node that has presented a valid join secret.
 #[derive(Debug)]
@@ -35,7 +36,10 @@ pub fn authenticate(record: &TrustRecord, secret: u128) -> Result<Role, Refusal>
 
 /// Returns the command that adds the node. A retried join gets the same request id, so it takes
 /// effect only once.
-pub fn admit(manager: &Manager, candidate: Candidate) -> Result<(RequestId, Command), Refusal> {
+pub(crate) fn admit(
+    manager: &Manager,
+    candidate: Candidate,
+) -> Result<(RequestId, Command), Refusal> {
     let Candidate { node, role, address, description, feature_level } = candidate;
     let cluster = manager.feature_level();
     if role == Role::Manager && feature_level < cluster {
@@ -53,7 +57,7 @@ pub fn admit(manager: &Manager, candidate: Candidate) -> Result<(RequestId, Comm
 
 /// Decides whether to issue the certificate, given the result of the command from [`admit`].
 /// Returns a further command if the node asked for another availability than it has.
-pub fn confirm(
+pub(crate) fn confirm(
     store: &Store,
     id: NodeId,
     availability: Availability,
@@ -71,7 +75,7 @@ pub fn confirm(
 
 /// Returns the commands that remove a node which joined but could not start.
 #[must_use]
-pub fn withdraw(store: &Store, id: NodeId) -> Vec<Command> {
+pub(crate) fn withdraw(store: &Store, id: NodeId) -> Vec<Command> {
     let Some(node) = store.node(id) else { return Vec::new() };
     log::info!("removing node {id}, which joined but never started");
     let demote = (node.spec.role == Role::Manager).then(|| {

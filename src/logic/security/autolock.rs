@@ -4,11 +4,12 @@
 //! then re-encrypts its files. A manager that was offline keeps using the old key until it receives
 //! the new one.
 
-use crate::base::time::{Span, Time};
-use crate::logic::manager::io::Command;
-use crate::logic::store::Store;
-use crate::model::encoding::wire::WireError;
-use crate::model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
+use skep_base::encoding::wire::WireError;
+use skep_base::time::{Span, Time};
+use skep_model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
+
+use crate::manager::io::Command;
+use crate::store::Store;
 
 /// Retry delay after the files could not be re-encrypted.
 const RESEAL_RETRY_DELAY: Span = Span::from_secs(10);
@@ -18,7 +19,7 @@ const PROPOSAL_RETRY_DELAY: Span = Span::from_secs(5);
 
 /// An effect for the caller to perform.
 #[derive(Debug)]
-pub enum Output {
+pub(crate) enum Output {
     /// Encrypt the files with `key`, or decrypt them if there is none. Report the result to
     /// [`AutolockReconciler::reseal_ended`].
     Reseal { version: u64, key: Option<UnlockKey> },
@@ -28,7 +29,7 @@ pub enum Output {
 
 /// The autolock state of one manager.
 #[derive(Debug, Default)]
-pub struct AutolockReconciler {
+pub(crate) struct AutolockReconciler {
     /// The resource version that the files have, or are being given.
     version: u64,
     resealing: bool,
@@ -40,7 +41,7 @@ pub struct AutolockReconciler {
 
 impl AutolockReconciler {
     /// Sets the key that `init --autolock` has generated.
-    pub fn set_initial_key(&mut self, key: Option<UnlockKey>) {
+    pub(crate) fn set_initial_key(&mut self, key: Option<UnlockKey>) {
         self.initial_key = key;
     }
 
@@ -49,7 +50,7 @@ impl AutolockReconciler {
     ///
     /// # Errors
     /// If the stored key is malformed.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         now: Time,
         store: &Store,
@@ -73,25 +74,25 @@ impl AutolockReconciler {
 
     /// When to call [`Self::step`] if the store does not change.
     #[must_use]
-    pub const fn deadline(&self) -> Option<Time> {
+    pub(crate) const fn deadline(&self) -> Option<Time> {
         self.retry_at
     }
 
     /// Handles the result of [`Output::Reseal`].
-    pub fn reseal_ended(&mut self, now: Time, succeeded: bool) {
+    pub(crate) fn reseal_ended(&mut self, now: Time, succeeded: bool) {
         self.resealing = false;
         self.retry_at = (!succeeded).then(|| now + RESEAL_RETRY_DELAY);
     }
 
     /// Handles the result of [`Output::Propose`].
-    pub fn proposal_ended(&mut self, now: Time, committed: bool) {
+    pub(crate) fn proposal_ended(&mut self, now: Time, committed: bool) {
         self.proposed = committed;
         self.retry_at = (!committed).then(|| now + PROPOSAL_RETRY_DELAY);
     }
 
     /// Whether a new cluster's key is not yet in the store, or the files are being re-encrypted.
     #[must_use]
-    pub const fn is_pending(&self) -> bool {
+    pub(crate) const fn is_pending(&self) -> bool {
         self.initial_key.is_some() || self.resealing
     }
 }
@@ -113,7 +114,7 @@ pub fn set_key(key: Option<UnlockKey>) -> Result<Command, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::fixture;
+    use crate::fixture;
 
     const KEY: Option<UnlockKey> = Some(UnlockKey([7; 32]));
 

@@ -2,5 +2,5 @@
 
 pub mod admission;
 pub mod autolock;
-pub mod rotation;
+pub(crate) mod rotation;
 pub mod trust;

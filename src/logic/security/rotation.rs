@@ -8,16 +8,17 @@
 //!
 //! **Invariant:** nothing is written unless a step is due.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::protocol::peer::CertificateId;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::validity::clock_stepped;
+
 use super::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::dispatcher::Dispatcher;
-use crate::logic::manager::io::Command;
-use crate::logic::store::Store;
-use crate::model::protocol::peer::CertificateId;
-use crate::model::security::cluster_trust::ClusterTrust;
-use crate::model::security::validity::clock_stepped;
+use crate::dispatcher::Dispatcher;
+use crate::manager::io::Command;
+use crate::store::Store;
 
 const GOSSIP_KEY_LIFETIME: Span = Span::from_secs(12 * 3_600);
 
@@ -30,7 +31,7 @@ const RETRY_DELAY: Span = Span::from_secs(5);
 
 /// The state that the rotation reads but does not own.
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     /// The leader's id and certificate.
     pub local: (NodeId, CertificateId),
     pub store: &'a Store,
@@ -47,7 +48,7 @@ impl_debug!(Context<'_> { .. });
 
 /// An effect for the caller to perform.
 #[derive(Debug)]
-pub enum Output {
+pub(crate) enum Output {
     /// The store has no trust. Propose one, and report the result to [`Rotation::proposal_ended`].
     CreateTrust,
     /// Propose the next step, and report the result to [`Rotation::proposal_ended`].
@@ -58,7 +59,7 @@ pub enum Output {
 
 /// The rotation state of the current leader.
 #[derive(Debug, Default)]
-pub struct Rotation {
+pub(crate) struct Rotation {
     /// The gossip keys, and when this leader first saw them.
     keys: Option<(Vec<[u8; 32]>, Time)>,
     /// A removed node knows the gossip key.
@@ -80,7 +81,7 @@ pub struct Rotation {
 
 impl Rotation {
     /// Proposes the next step, if one is due. Call it after every batch of inputs.
-    pub fn step(&mut self, now: Now, cx: Context<'_>, out: &mut Vec<Output>) {
+    pub(crate) fn step(&mut self, now: Now, cx: Context<'_>, out: &mut Vec<Output>) {
         let may_propose = !self.proposal_pending && self.retry_at.is_none_or(|at| at <= now.mono);
         let Some(record) = cx.trust else {
             if may_propose {
@@ -128,7 +129,7 @@ impl Rotation {
 
     /// When to call [`Self::step`] if no input arrives.
     #[must_use]
-    pub fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
         let key = self.keys.as_ref().map(|(keys, since)| {
             *since + if keys.len() > 1 { GOSSIP_KEY_ACK_TIMEOUT } else { GOSSIP_KEY_LIFETIME }
         });
@@ -136,7 +137,7 @@ impl Rotation {
     }
 
     /// Handles the result of the pending proposal.
-    pub fn proposal_ended(&mut self, now: Time, committed: bool) {
+    pub(crate) fn proposal_ended(&mut self, now: Time, committed: bool) {
         self.proposal_pending = false;
         self.clock_stepped &= !committed;
         self.key_compromised |= std::mem::take(&mut self.replacing_compromised_key) && !committed;
@@ -146,7 +147,7 @@ impl Rotation {
     /// Schedules a gossip key rotation to lock out a removed node. If leadership changes right now,
     /// the node can read gossip until the next periodic rotation. Its certificate is revoked in the
     /// same write as the removal.
-    pub const fn node_removed(&mut self) {
+    pub(crate) const fn node_removed(&mut self) {
         self.key_compromised = true;
     }
 
@@ -240,13 +241,14 @@ fn advance_root(trust: &mut ClusterTrust, now: Wall) {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::ClusterId;
+    use skep_model::object::Object;
+    use skep_raft::io::{Recovered, Timing};
+
     use super::*;
-    use crate::base::id::ClusterId;
-    use crate::logic::fixture;
-    use crate::logic::manager::Manager;
-    use crate::logic::manager::io::Config;
-    use crate::logic::raft::io::{Recovered, Timing};
-    use crate::model::object::Object;
+    use crate::fixture;
+    use crate::manager::Manager;
+    use crate::manager::io::Config;
 
     const NEW_KEY: [u8; 32] = [2; 32];
 

@@ -1,17 +1,18 @@
 //! The cluster's trust (root CA, join secrets and gossip keys) as read from the store, and the rules
 //! for dating and replacing node certificates.
 
-use crate::base::time::{Span, Wall};
-use crate::logic::manager::io::Command;
-use crate::logic::store::Store;
-use crate::model::encoding::wire::WireError;
-use crate::model::protocol::peer::CertificateId;
-use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::security::join_token::RootDigest;
-use crate::model::security::validity::{TimeSources, Validity};
+use skep_base::encoding::wire::WireError;
+use skep_base::time::{Span, Wall};
+use skep_model::protocol::peer::CertificateId;
+use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::security::join_token::RootDigest;
+use skep_model::security::validity::{TimeSources, Validity};
+
+use crate::manager::io::Command;
+use crate::store::Store;
 
 /// Delay before repeating the renewal of a stale certificate.
-pub const STALE_RENEWAL_INTERVAL: Span = Span::from_millis(1_500);
+pub(crate) const STALE_RENEWAL_INTERVAL: Span = Span::from_millis(1_500);
 
 /// The resolution of certificate timestamps.
 const SECOND: Span = Span::from_secs(1);
@@ -119,7 +120,7 @@ impl TrustRecord {
 }
 
 /// The command that stores a new cluster's trust.
-pub fn create(trust: &ClusterTrust) -> Result<Command, WireError> {
+pub(crate) fn create(trust: &ClusterTrust) -> Result<Command, WireError> {
     let (kind, name) = (RESOURCE_KIND.to_owned(), RESOURCE_NAME.to_owned());
     Ok(Command::SetResource { kind, name, payload: trust.encode()? })
 }
@@ -127,7 +128,7 @@ pub fn create(trust: &ClusterTrust) -> Result<Command, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::logic::fixture;
+    use crate::fixture;
 
     #[test]
     fn reissued_certificate_is_not_stale_when_the_clock_is_behind() {

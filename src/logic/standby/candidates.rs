@@ -1,10 +1,11 @@
 //! Finds the nodes that could keep a new standby. Errors are messages for the user.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::standby::{Copied, Freshness, Phase, Standby};
+
 use super::plan::Plan;
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::data::{Catalog, Group};
-use crate::model::standby::{Copied, Freshness, Phase, Standby};
+use crate::data::{Catalog, Group};
 
 /// The records that a new standby could have, the best first. There is at least one.
 pub(crate) fn find(

@@ -4,10 +4,11 @@
 //! The node checks the destinations after each round. A copy becomes current only once it has
 //! passed that check, and is behind while the check fails.
 
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::standby::{DESTINATION_LEVEL, Freshness};
+
 use super::Context;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::model::standby::{DESTINATION_LEVEL, Freshness};
 
 /// The longest time between two checks while the last one has failed, or while no round runs.
 const RECHECK_INTERVAL_MAX: Span = Span::from_secs(60);

@@ -1,7 +1,8 @@
 //! Decides whether the holder of a standby's data has failed, and for how long.
 
+use skep_base::time::{Span, Time};
+
 use super::Context;
-use crate::base::time::{Span, Time};
 
 /// How often a failed disk is checked, and for how long the result permits a failover.
 pub(super) const RECHECK_INTERVAL: Span = Span::from_secs(2);

@@ -1,10 +1,11 @@
 //! The inputs and outputs of the [`Coordinator`](super::Coordinator).
 
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::manager::io::CommandError;
-use crate::logic::volume_moves::io::Failure;
-use crate::model::standby::{FailureKind, NodeAction, NodeRequest, Round, StandbyCommand, Summary};
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::standby::{FailureKind, NodeAction, NodeRequest, Round, StandbyCommand, Summary};
+
+use crate::manager::io::CommandError;
+use crate::volume_moves::io::Failure;
 
 /// Each `id` is that of a standby.
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub enum Input {
 }
 
 #[derive(Debug)]
-pub enum Output {
+pub(crate) enum Output {
     /// Passes a command to this node's manager. It is neither forwarded nor retried.
     Submit(u64, StandbyCommand),
     /// Starts an operation, which must end with [`Input::Finished`]. A standby has one at a time.

@@ -1,11 +1,12 @@
 //! Decides whether data can fail over automatically, and chooses the leases of its tasks.
 
-use crate::base::id::NodeId;
-use crate::logic::store::Store;
-use crate::model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease, parse_span};
-use crate::model::node::{Node, Role};
-use crate::model::service::{Labels, OnDisconnect, TaskSpec};
-use crate::model::standby::{LEVEL, Standby};
+use skep_base::id::NodeId;
+use skep_model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease, parse_span};
+use skep_model::node::{Node, Role};
+use skep_model::service::{Labels, OnDisconnect, TaskSpec};
+use skep_model::standby::{LEVEL, Standby};
+
+use crate::store::Store;
 
 /// Why these nodes can never replace `holder` by themselves, with the remedy.
 #[must_use]

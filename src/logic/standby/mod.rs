@@ -41,13 +41,14 @@ mod schedule;
 mod shutdown;
 mod tracker;
 
+use skep_base::id::NodeId;
+use skep_base::time::{Now, Time};
+
 use self::io::{Input, Output, Status};
 use self::plan::Plan;
 use self::tracker::Tracker;
-use crate::base::id::NodeId;
-use crate::base::time::{Now, Time};
-use crate::logic::data::Catalog;
-use crate::logic::manager::Manager;
+use crate::data::Catalog;
+use crate::manager::Manager;
 
 /// The most operations that run at once, apart from those that tasks wait for. Others wait.
 const OPERATIONS_MAX: usize = 8;
@@ -83,7 +84,7 @@ impl Context<'_> {
 
 impl Coordinator {
     /// Processes one input. `leader` is this node's manager while it is the leader.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         now: Now,
         input: Input,
@@ -115,7 +116,7 @@ impl Coordinator {
 
     /// When to step with [`Input::Tick`]. `None` without a standby.
     #[must_use]
-    pub const fn deadline(&self) -> Option<Time> {
+    pub(crate) const fn deadline(&self) -> Option<Time> {
         self.deadline
     }
 

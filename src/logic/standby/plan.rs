@@ -1,19 +1,20 @@
 //! Derives from the store what a standby has to copy, and what stands in its way.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::lease::Lease;
+use skep_model::local_data::contains;
+use skep_model::service::{Labels, OnDisconnect, Service};
+use skep_model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
+use skep_model::task::{LEASE, LEASE_MARGIN, Task};
+use skep_model::update_labels::POINT_REQUEST;
+use skep_model::volume::{Claim, argument, describe};
+
 use super::lease::{failover_obstacle, required_lease};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::data::{Catalog, Group, local_data, mounted_names, named_mounts};
-use crate::logic::restore;
-use crate::logic::store::Store;
-use crate::model::lease::Lease;
-use crate::model::local_data::contains;
-use crate::model::service::{Labels, OnDisconnect, Service};
-use crate::model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
-use crate::model::task::{LEASE, LEASE_MARGIN, Task};
-use crate::model::update_labels::POINT_REQUEST;
-use crate::model::volume::{Claim, argument, describe};
+use crate::data::{Catalog, Group, local_data, mounted_names, named_mounts};
+use crate::restore;
+use crate::store::Store;
 
 /// The problem of a standby after the claims were released to its own node.
 pub(crate) const DISPLACED: &str = "services now use their own copy on the standby's node: save \

@@ -1,17 +1,18 @@
 //! Decides what a standby leaves out, and checks the disks for the rest.
 
-use super::candidates::{claimed_group, find};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::units::bytes_size;
-use crate::logic::data::{Catalog, Group};
-use crate::model::engine::standby::StandbyRequest;
-use crate::model::engine::volume::{DataSize, DataStatus, FreeSpace};
-use crate::model::local_data::contains;
-use crate::model::standby::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::units::bytes_size;
+use skep_model::engine::standby::StandbyRequest;
+use skep_model::engine::volume::{DataSize, DataStatus, FreeSpace};
+use skep_model::local_data::contains;
+use skep_model::standby::{
     EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
 };
-use crate::model::volume::{argument, describe, is_bind};
+use skep_model::volume::{argument, describe, is_bind};
+
+use super::candidates::{claimed_group, find};
+use crate::data::{Catalog, Group};
 
 /// The types of FAT, exFAT and NTFS, with their kernel and FUSE drivers.
 const WINDOWS_FILE_SYSTEMS: [&str; 6] = ["exfat", "fuseblk", "msdos", "ntfs", "ntfs3", "vfat"];

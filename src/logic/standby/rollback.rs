@@ -5,10 +5,11 @@
 //! therefore gives the old holder's copies a higher generation. It also gives the standby a new ID,
 //! so that a late request to publish cannot take the files of a later round.
 
-use crate::logic::data::Catalog;
-use crate::logic::restore;
-use crate::model::standby::Standby;
-use crate::model::volume_move::EPOCH_SHIFT;
+use skep_model::standby::Standby;
+use skep_model::volume_move::EPOCH_SHIFT;
+
+use crate::data::Catalog;
+use crate::restore;
 
 /// Whether the old holder still has the current data. The caller checks that it is connected.
 pub(crate) fn is_possible(catalog: &Catalog<'_>, record: &Standby) -> bool {

@@ -4,20 +4,21 @@
 //! restore point if rounds are failing, and may do so just after a leader change. An old disk image
 //! on the standby is noticed only if this leader has completed a round.
 
+use skep_base::collections::BTreeMap;
+use skep_base::time::{Span, Time};
+use skep_model::restore_point::Reason;
+use skep_model::service::Labels;
+use skep_model::standby::{
+    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
+    Standby, Summary,
+};
+use skep_model::update_labels::POINT_REQUEST;
+
 use super::Context;
 use super::io::Action;
 use super::plan::Plan;
 use super::schedule::{self, Pauses, Slices};
 use super::shutdown::LastRound;
-use crate::base::collections::BTreeMap;
-use crate::base::time::{Span, Time};
-use crate::model::restore_point::Reason;
-use crate::model::service::Labels;
-use crate::model::standby::{
-    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
-    Standby, Summary,
-};
-use crate::model::update_labels::POINT_REQUEST;
 
 /// A new leader does not know the age of a copy. It records the copy as behind unless a round ends
 /// within this time, so that an election does not renew the whole maximum age.

@@ -3,8 +3,8 @@
 //! **Invariant:** a round is due at most [`Settings::spacing_max`] after the start of the previous
 //! one, whatever its pause and its duration. Only a failed round always adds a short delay.
 
-use crate::base::time::{Span, Time};
-use crate::model::standby::Settings;
+use skep_base::time::{Span, Time};
+use skep_model::standby::Settings;
 
 /// The delay after a failed round. It doubles with each further failure.
 const RETRY_DELAY: Span = Span::from_secs(2);

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::{ConfigId, NetworkId, ResourceId, SecretId, ServiceId, TaskId};
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry, Precondition};
+use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::service::Service;
+use skep_model::task::{Address, Task};
 
 use super::{Lease, Slot, Store, Stored};
-use crate::base::id::{ConfigId, NetworkId, ResourceId, SecretId, ServiceId, TaskId};
-use crate::base::time::Wall;
-use crate::model::entry::{Change, Entry, Precondition};
-use crate::model::object::{Meta, Object, ObjectId};
-use crate::model::service::Service;
-use crate::model::task::{Address, Task};
 
 /// The result of applying an entry. Cached as the response to its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub enum Effect {
 impl Effect {
     /// The affected task's id and new value (`None` if removed), or `None` for other object kinds.
     #[must_use]
-    pub fn task(&self) -> Option<(TaskId, Option<&Arc<Task>>)> {
+    pub(crate) fn task(&self) -> Option<(TaskId, Option<&Arc<Task>>)> {
         match self {
             Self::Put(Stored::Task(task)) => Some((task.id, Some(task))),
             Self::Remove(ObjectId::Task(id)) => Some((*id, None)),
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// Replays the changes that another store made when it applied the entry at `index`.
-    pub fn install(&mut self, index: u64, entry: &Entry, applied: &Applied) {
+    pub(crate) fn install(&mut self, index: u64, entry: &Entry, applied: &Applied) {
         debug_assert_eq!(index, self.index + 1, "entries are applied in order");
         for effect in &applied.effects {
             self.write(effect);

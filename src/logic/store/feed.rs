@@ -20,7 +20,7 @@ pub(crate) const FEED_PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 /// One write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub(crate) struct Event {
     /// Index of the entry. The events of one entry are consecutive and in order.
     pub index: u64,
     /// The object before; `None` when it is new.
@@ -32,14 +32,14 @@ pub struct Event {
 /// The requested events were evicted. The watcher must reread the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("changes up to entry {floor} are no longer retained")]
-pub struct Lagged {
+pub(crate) struct Lagged {
     /// The oldest index that can still be requested.
     pub floor: u64,
 }
 
 /// The most recent events.
 #[derive(Clone, Debug)]
-pub struct Feed {
+pub(crate) struct Feed {
     events: VecDeque<Event>,
     /// The buffer holds every event of the entries after this index.
     floor: u64,
@@ -49,12 +49,12 @@ pub struct Feed {
 impl Feed {
     /// Creates an empty feed that starts at the store's current index.
     #[must_use]
-    pub const fn new(store: &Store) -> Self {
+    pub(crate) const fn new(store: &Store) -> Self {
         Self { events: VecDeque::new(), floor: store.index(), payload_bytes: 0 }
     }
 
     /// Records the changes of the entry at `index`.
-    pub fn record(&mut self, index: u64, applied: &Applied) {
+    pub(crate) fn record(&mut self, index: u64, applied: &Applied) {
         for (effect, before) in applied.effects.iter().zip(&applied.before) {
             let event = Event { index, before: before.clone(), after: effect.stored() };
             // Removing a nonexistent object produces no event.
@@ -75,7 +75,7 @@ impl Feed {
     ///
     /// # Errors
     /// Returns [`Lagged`] if any of them were evicted.
-    pub fn since(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Lagged> {
+    pub(crate) fn since(&self, index: u64) -> Result<impl Iterator<Item = &Event>, Lagged> {
         if index < self.floor {
             return Err(Lagged { floor: self.floor });
         }
@@ -87,19 +87,20 @@ impl Feed {
 impl Event {
     fn payload_bytes(&self) -> usize {
         let stored = self.before.iter().chain(&self.after);
-        stored.map(Stored::payload_bytes).sum()
+        stored.map(super::stored::payload_bytes).sum()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::ConfigId;
+    use skep_model::entry::{Change, Entry};
+    use skep_model::object::{Object, ObjectId};
+    use skep_model::payload::Config;
+
     use super::*;
-    use crate::base::id::ConfigId;
-    use crate::logic::fixture;
-    use crate::logic::store::INTERNAL_REQUEST;
-    use crate::model::entry::{Change, Entry};
-    use crate::model::object::{Object, ObjectId};
-    use crate::model::payload::Config;
+    use crate::fixture;
+    use crate::store::INTERNAL_REQUEST;
 
     /// Index of the entry, and the object's version before and after.
     type Versions = (u64, Option<u64>, Option<u64>);
@@ -115,7 +116,7 @@ mod tests {
         }
 
         fn write(&mut self, changes: Vec<Change>) {
-            let (request, time) = (INTERNAL_REQUEST, crate::base::time::Wall(1));
+            let (request, time) = (INTERNAL_REQUEST, skep_base::time::Wall(1));
             let entry = Entry { request, time, preconditions: Vec::new(), changes };
             let index = self.store.index() + 1;
             let applied = self.store.apply(index, &entry);

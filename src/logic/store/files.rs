@@ -1,11 +1,12 @@
 //! Resolves references to secrets, configs and registry credentials.
 
+use skep_base::collections::BTreeSet;
+use skep_model::payload::PayloadKind;
+use skep_model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};
+use skep_model::security::registry_auth;
+use skep_model::service::ContainerSpec;
+
 use super::Store;
-use crate::base::collections::BTreeSet;
-use crate::model::payload::PayloadKind;
-use crate::model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};
-use crate::model::security::registry_auth;
-use crate::model::service::ContainerSpec;
 
 impl Store {
     /// The data that `key` refers to, and whether it is a template.

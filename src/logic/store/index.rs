@@ -7,7 +7,7 @@
 
 use std::borrow::Borrow;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Index<K, V>(BTreeMap<K, BTreeSet<V>>);

@@ -19,31 +19,30 @@ use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::model::standby::{self, Standby};
-
-pub use self::apply::{Applied, ApplyResult, Effect};
-pub use self::feed::Event;
-pub(crate) use self::feed::Feed;
-use self::index::Index;
-pub use self::snapshot::SnapshotError;
-pub use self::stored::Stored;
-
-use crate::base::id::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::logic::data::VolumeRecord;
-use crate::model::cluster::Cluster;
-use crate::model::name::Name;
-use crate::model::network::Network;
-use crate::model::node::Node;
-use crate::model::object::ObjectId;
-use crate::model::payload::{Config, Secret};
-use crate::model::resource::Resource;
-use crate::model::service::Service;
-use crate::model::task::Task;
-use crate::model::volume;
-use crate::model::volume_move::{self, VolumeMove};
+use skep_model::cluster::Cluster;
+use skep_model::name::Name;
+use skep_model::network::Network;
+use skep_model::node::Node;
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
+use skep_model::payload::{Config, Secret};
+use skep_model::resource::Resource;
+use skep_model::service::Service;
+use skep_model::standby::{self, Standby};
+use skep_model::task::Task;
+use skep_model::volume;
+use skep_model::volume_move::{self, VolumeMove};
+
+pub(crate) use self::apply::Applied;
+pub use self::apply::{ApplyResult, Effect};
+pub(crate) use self::feed::Feed;
+use self::index::Index;
+pub(crate) use self::snapshot::SnapshotError;
+use crate::data::VolumeRecord;
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as
 /// new.
@@ -151,7 +150,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
+    pub(crate) fn network(&self, id: NetworkId) -> Option<&Arc<Network>> {
         self.networks.get(&id)
     }
 
@@ -233,7 +232,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn secret(&self, id: SecretId) -> Option<&Arc<Secret>> {
+    pub(crate) fn secret(&self, id: SecretId) -> Option<&Arc<Secret>> {
         self.secrets.get(&id)
     }
 
@@ -248,7 +247,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn config(&self, id: ConfigId) -> Option<&Arc<Config>> {
+    pub(crate) fn config(&self, id: ConfigId) -> Option<&Arc<Config>> {
         self.configs.get(&id)
     }
 
@@ -263,7 +262,7 @@ impl Store {
     }
 
     #[must_use]
-    pub fn resource(&self, id: ResourceId) -> Option<&Arc<Resource>> {
+    pub(crate) fn resource(&self, id: ResourceId) -> Option<&Arc<Resource>> {
         self.resources.get(&id)
     }
 
@@ -274,7 +273,7 @@ impl Store {
     }
 
     /// All resources in id order.
-    pub fn resources(&self) -> impl Iterator<Item = &Arc<Resource>> {
+    pub(crate) fn resources(&self) -> impl Iterator<Item = &Arc<Resource>> {
         self.resources.values()
     }
 

@@ -3,17 +3,20 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire::CodecError;
+use skep_base::id::RequestId;
+use skep_model::cluster::Cluster;
+use skep_model::network::Network;
+use skep_model::node::Node;
+use skep_model::payload::{Config, Secret};
+use skep_model::resource::Resource;
+use skep_model::service::Service;
+use skep_model::task::Task;
+use skep_raft::codec::STORE_SNAPSHOT_BYTES_MAX;
 
 use super::{ApplyResult, Store, Stored};
-use crate::base::id::RequestId;
-use crate::logic::codec::{self, CodecError, STORE_SNAPSHOT, STORE_SNAPSHOT_BYTES_MAX};
-use crate::model::cluster::{Cluster, FEATURE_LEVEL};
-use crate::model::network::Network;
-use crate::model::node::Node;
-use crate::model::payload::{Config, Secret};
-use crate::model::resource::Resource;
-use crate::model::service::Service;
-use crate::model::task::Task;
+use crate::codec::{self, STORE_SNAPSHOT};
 
 /// A snapshot cannot be written or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

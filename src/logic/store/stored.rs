@@ -1,22 +1,20 @@
 //! Looks up a stored object of any kind, and measures it.
 
 use serde::Serialize;
+use skep_model::object::ObjectId;
+use skep_model::object::Stored;
 
 use super::{Effect, Store};
-use crate::model::object::ObjectId;
-pub use crate::model::object::Stored;
 
-impl Stored {
-    /// Size of the user-supplied data. Object kinds that are always small count as zero.
-    pub(super) fn payload_bytes(&self) -> usize {
-        match self {
-            Self::Secret(secret) => secret.data.len(),
-            Self::Config(config) => config.data.len(),
-            Self::Resource(resource) => resource.payload.len(),
-            Self::Service(service) => size(service.as_ref()),
-            Self::Task(task) => size(task.as_ref()),
-            Self::Cluster(_) | Self::Node(_) | Self::Network(_) => 0,
-        }
+/// Size of the user-supplied data. Object kinds that are always small count as zero.
+pub(super) fn payload_bytes(object: &Stored) -> usize {
+    match object {
+        Stored::Secret(secret) => secret.data.len(),
+        Stored::Config(config) => config.data.len(),
+        Stored::Resource(resource) => resource.payload.len(),
+        Stored::Service(service) => size(service.as_ref()),
+        Stored::Task(task) => size(task.as_ref()),
+        Stored::Cluster(_) | Stored::Node(_) | Stored::Network(_) => 0,
     }
 }
 
@@ -29,7 +27,7 @@ fn size<T: Serialize>(object: &T) -> usize {
 impl Effect {
     /// The written object, or `None` for a removal.
     #[must_use]
-    pub fn stored(&self) -> Option<Stored> {
+    pub(crate) fn stored(&self) -> Option<Stored> {
         match self {
             Self::Put(object) => Some(object.clone()),
             Self::Remove(_) => None,
@@ -40,7 +38,7 @@ impl Effect {
 impl Store {
     /// Looks up an object of any kind.
     #[must_use]
-    pub fn get(&self, id: ObjectId) -> Option<Stored> {
+    pub(crate) fn get(&self, id: ObjectId) -> Option<Stored> {
         match id {
             ObjectId::Cluster(id) => {
                 self.cluster.clone().filter(|cluster| cluster.id == id).map(Stored::Cluster)
@@ -57,7 +55,7 @@ impl Store {
 
     /// The object's version, or `None` if it does not exist.
     #[must_use]
-    pub fn version(&self, id: ObjectId) -> Option<u64> {
+    pub(crate) fn version(&self, id: ObjectId) -> Option<u64> {
         self.get(id).map(|object| object.meta().version)
     }
 }

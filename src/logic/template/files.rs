@@ -5,10 +5,11 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use skep_model::payload::PayloadKind;
+use skep_model::protocol::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
+use skep_model::service::ContainerSpec;
+
 use super::{Context, TemplateError, evaluate, expand_with, quote_truncated};
-use crate::model::payload::PayloadKind;
-use crate::model::protocol::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
-use crate::model::service::ContainerSpec;
 
 /// The largest result of one template.
 const EXPANDED_FILE_BYTES_MAX: usize = 4 << 20;

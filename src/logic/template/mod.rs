@@ -8,11 +8,12 @@ mod files;
 
 use std::borrow::Cow;
 
+use skep_base::id::NodeId;
+use skep_model::node::NodeDescription;
+use skep_model::service::{ContainerSpec, MountKind};
+use skep_model::task::Task;
+
 pub(crate) use self::files::task_files;
-use crate::base::id::NodeId;
-use crate::model::node::NodeDescription;
-use crate::model::service::{ContainerSpec, MountKind};
-use crate::model::task::Task;
 
 /// Maximum size of an expanded template.
 pub(crate) const EXPANDED_BYTES_MAX: usize = 64 << 10;

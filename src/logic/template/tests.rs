@@ -1,13 +1,13 @@
 //! Tests of template expansion: every field, every error and arbitrary input.
 
 use proptest::prelude::*;
+use skep_base::id::NodeId;
+use skep_model::node::NodeDescription;
+use skep_model::service::{ContainerSpec, Labels, Mount, MountKind, Propagation};
+use skep_model::task::Task;
 
 use super::{Context, EXPANDED_BYTES_MAX, TemplateError, expand, expand_container, task_name};
-use crate::base::id::NodeId;
-use crate::logic::fixture;
-use crate::model::node::NodeDescription;
-use crate::model::service::{ContainerSpec, Labels, Mount, MountKind, Propagation};
-use crate::model::task::Task;
+use crate::fixture;
 
 const NODE: NodeId = NodeId::new(7);
 
@@ -253,7 +253,7 @@ proptest! {
 
 /// Expands `template` as the secret `s2`, or as the config `c1`, beside a binary secret `s1`.
 fn expanded_file(template: &[u8], is_secret: bool) -> Result<Vec<u8>, String> {
-    use crate::model::protocol::delivery::{Content, Contents};
+    use skep_model::protocol::delivery::{Content, Contents};
     let mut container =
         ContainerSpec { env: vec!["A=1".into(), "A=2=3".into()], ..Default::default() };
     container.secrets.push(fixture::secret_ref(1));

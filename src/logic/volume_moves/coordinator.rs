@@ -4,12 +4,13 @@
 //! A job, which is one attempt at the work of a phase, starts only in response to a linearizable
 //! read. A deposed leader therefore starts none, although it may still finish one.
 
+use skep_base::time::Time;
+use skep_model::volume_move::Phase;
+
 use super::io::{Input, Output, Progress, Ticket};
 use super::phase::{PhaseState, RETRY_DELAY};
-use crate::base::time::Time;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, Reply, View};
-use crate::model::volume_move::Phase;
+use crate::manager::Manager;
+use crate::manager::io::{Command, Reply, View};
 
 /// The most jobs that run at once, apart from those during which services are down. Others wait.
 const JOBS_MAX: usize = 4;
@@ -29,7 +30,7 @@ pub struct Coordinator {
 
 impl Coordinator {
     /// Processes one input. `leader` is this node's manager while it is the leader.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         now: Time,
         input: Input,
@@ -74,7 +75,7 @@ impl Coordinator {
 
     /// When to step with [`Input::Tick`]. `None` without an unfinished move.
     #[must_use]
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.read_at.filter(|_| !self.is_reading && !self.phases.is_empty())
     }
 

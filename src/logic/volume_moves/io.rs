@@ -1,9 +1,10 @@
 //! The inputs and outputs of the [`Coordinator`](super::Coordinator).
 
-use crate::base::id::NodeId;
-use crate::logic::manager::io::{Command, CommandError, Reply};
-use crate::model::standby::FailureKind;
-use crate::model::volume_move::Phase;
+use skep_base::id::NodeId;
+use skep_model::standby::FailureKind;
+use skep_model::volume_move::Phase;
+
+use crate::manager::io::{Command, CommandError, Reply};
 
 /// An event for the coordinator. Each `id` is that of a move.
 #[derive(Debug)]
@@ -20,7 +21,7 @@ pub enum Input {
 
 /// A request of the coordinator.
 #[derive(Debug)]
-pub enum Output {
+pub(crate) enum Output {
     /// Passes a command to this node's manager. It is neither forwarded nor retried.
     Submit(Ticket, Command),
     /// Starts an operation, which must end with [`Input::Finished`]. A move has one at a time.

@@ -22,26 +22,26 @@ mod coordinator;
 pub mod io;
 mod phase;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::container::ContainerStanding;
+use skep_model::node::{Node, NodeState};
+use skep_model::service::{Mode, RestartCondition, Service};
+use skep_model::task::{Task, TaskState};
+use skep_model::verdict::Verdict;
+use skep_model::volume_move::{Phase, VolumeMove};
+
+pub(crate) use self::coordinator::Coordinator;
 use super::data::mounted_names;
 use super::manager::io::View;
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::model::container::ContainerStanding;
-use crate::model::node::{Node, NodeState};
-use crate::model::service::{Mode, RestartCondition, Service};
-use crate::model::task::{Task, TaskState};
-use crate::model::verdict::Verdict;
-use crate::model::volume_move::{Phase, VolumeMove};
-
-pub use self::coordinator::Coordinator;
 
 /// How long a task may take to stop and be cleaned up, in addition to its stop grace period.
 const STOP_MARGIN: Span = Span::from_secs(60);
 
 /// What the coordinator does next for a move.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub(crate) enum Step {
     /// Does the work of the phase, then advances the move.
     Work,
     /// Waits without a time limit, for this reason.
@@ -66,7 +66,7 @@ const fn retry_limit(phase: Phase) -> Span {
 
 /// The next step of an unfinished move.
 #[must_use]
-pub fn next_step(view: &View, current: &VolumeMove) -> Step {
+pub(crate) fn next_step(view: &View, current: &VolumeMove) -> Step {
     let find = |id: NodeId| view.nodes.iter().find(|(node, _)| node.id == id);
     let source = (find(current.from), &current.from_name);
     let target = (find(current.to), &current.to_name);

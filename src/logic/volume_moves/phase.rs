@@ -5,12 +5,13 @@
 //! disk on the source does not stop it. If the source fails after the switch, its copy is removed
 //! later.
 
+use skep_base::time::{Span, Time};
+use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
+
 use super::io::{Action, Failure, Operation, Output, Progress, Ticket};
 use super::{Step, can_abort_source, next_step, required_images, retry_limit};
-use crate::base::time::{Span, Time};
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, View};
-use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
+use crate::manager::Manager;
+use crate::manager::io::{Command, View};
 
 /// The delay before a job is repeated, and between checks of the nodes' states.
 pub(super) const RETRY_DELAY: Span = Span::from_secs(1);

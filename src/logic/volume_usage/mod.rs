@@ -4,19 +4,19 @@ pub mod problems;
 pub mod removal;
 mod warnings;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{LABEL_PINNED_NODE, parse_volume_name};
+use skep_model::node::Node;
+use skep_model::service::{Mount, Service, ServiceSpec};
+use skep_model::task::Task;
 
 pub use self::warnings::{copy_choice_warning, start_first_warning, unclaimed_bind_warning};
 use super::data::locate::followed_claim;
 use super::data::{Catalog, local_data, named_mounts, sample_task, slots_for};
 use super::manager::io::View;
 use super::template::{self, Context};
-use crate::base::id::NodeId;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{LABEL_PINNED_NODE, parse_volume_name};
-use crate::model::node::Node;
-use crate::model::service::{Mount, Service, ServiceSpec};
-use crate::model::task::Task;
 
 /// One node's copy of a named volume, or a claimed bind source.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,7 +64,7 @@ pub fn image_path(view: &View, name: &str) -> String {
     let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
     // Below feature level 7 the store lacks the path, so derive it from the claimed volume's name.
     let derived = || {
-        view.cluster.as_ref().filter(|it| it.feature_level < crate::model::volume_copy::LEVEL)?;
+        view.cluster.as_ref().filter(|it| it.feature_level < skep_model::volume_copy::LEVEL)?;
         let claims = &record?.claims;
         let (path, _) = claims.iter().find_map(|it| parse_volume_name(name, &it.service))?;
         let mut mounts = view.services.iter().flat_map(|it| named_mounts(&it.spec.task));

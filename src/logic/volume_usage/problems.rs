@@ -1,12 +1,13 @@
 //! Why services need the user: they are held, a run has failed, or their data is missing, outdated or split.
 //! Every command and page that reports this uses these texts.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::NodeId;
-use crate::logic::data::{Catalog, copy_problem, local_data, named_mounts};
-use crate::logic::manager::io::View;
-use crate::logic::restore::hold_reason;
-use crate::model::service::Service;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_model::service::Service;
+
+use crate::data::{Catalog, copy_problem, local_data, named_mounts};
+use crate::manager::io::View;
+use crate::restore::hold_reason;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
 #[must_use]

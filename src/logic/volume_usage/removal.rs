@@ -2,9 +2,10 @@
 //!
 //! **Invariant:** after a removal succeeds, no copy remains that a service would use.
 
+use skep_base::id::NodeId;
+
 use super::{VolumeCopy, image_path, may_mount};
-use crate::base::id::NodeId;
-use crate::logic::manager::io::View;
+use crate::manager::io::View;
 
 /// Checks that no container of `compose up` or `run`, even a stopped one, mounts the manager's copy.
 ///

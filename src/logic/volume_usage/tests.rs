@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::*;
-use crate::base::id::TaskId;
-use crate::logic::data::RecordFields;
-use crate::logic::fixture;
-use crate::model::local_data::DataLabels;
-use crate::model::node::NodeState;
-use crate::model::service::Mode;
-use crate::model::service::{
+use skep_base::id::TaskId;
+use skep_model::local_data::DataLabels;
+use skep_model::node::NodeState;
+use skep_model::service::Mode;
+use skep_model::service::{
     Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
 };
-use crate::model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
+use skep_model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
+
+use super::*;
+use crate::data::RecordFields;
+use crate::fixture;
 
 const PI1: NodeId = NodeId::new(1);
 const PI2: NodeId = NodeId::new(2);
@@ -143,7 +144,7 @@ fn start_first_warns_only_if_it_has_no_effect() {
     let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
     let mut overlapping = ServiceSpec { update: config, ..shareable };
     assert!(!warns(overlapping.clone()));
-    overlapping.task.on_disconnect = crate::model::service::OnDisconnect::Stop;
+    overlapping.task.on_disconnect = skep_model::service::OnDisconnect::Stop;
     assert!(warns(overlapping));
 }
 
@@ -230,8 +231,7 @@ fn image_volumes_belong_to_their_service() {
 fn a_claim_marks_an_image_volume_until_the_upgrade_is_finalized() {
     for (level, path) in [(6, "/data"), (7, "")] {
         let mut view = view(vec![fixture::service(1, "db")]);
-        let cluster =
-            crate::model::cluster::Cluster { feature_level: level, ..fixture::cluster(5) };
+        let cluster = skep_model::cluster::Cluster { feature_level: level, ..fixture::cluster(5) };
         view.cluster = Some(Arc::new(cluster));
         claim(&mut view, "db_data_1", "db", PI1);
         assert_eq!(image_path(&view, "db_data_1"), path);

@@ -1,15 +1,16 @@
 //! Warnings about the data of a service that is being created or updated.
 
+use skep_base::collections::BTreeSet;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::DataLabels;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
+use skep_model::volume::Claim;
+
 use super::image_path;
-use crate::base::collections::BTreeSet;
-use crate::logic::data::{NamedMount, exclusive_volume, named_mounts};
-use crate::logic::manager::io::View;
-use crate::logic::orchestrator::satisfies_constraints;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::DataLabels;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
-use crate::model::volume::Claim;
+use crate::data::{NamedMount, exclusive_volume, named_mounts};
+use crate::manager::io::View;
+use crate::orchestrator::satisfies_constraints;
 
 /// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
 /// or have a volume.

@@ -3,6 +3,15 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, TaskId};
+use skep_base::time::{Now, Time};
+use skep_model::cluster::Fence;
+use skep_model::network::Network;
+use skep_model::resource::Generic;
+use skep_model::status::Wait;
+use skep_model::task::{Task, TaskState};
+
 use super::Worker;
 use super::files::FileCache;
 use super::interruptions::is_stopped;
@@ -11,15 +20,7 @@ use super::next_step::{Step, next_step};
 use super::owners::Owners;
 use super::task_machine::{ActionKind, DATA_RETRY_MAX, Desired, HostState, TaskMachine};
 use super::writers::{LayerHolders, StoppingWriters, report_wait};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, TaskId};
-use crate::base::time::{Now, Time};
-use crate::logic::manager::io::Fence;
-use crate::logic::template;
-use crate::model::network::Network;
-use crate::model::resource::Generic;
-use crate::model::status::Wait;
-use crate::model::task::{Task, TaskState};
+use crate::template;
 
 impl Worker {
     /// Issues each task's next action. Returns true if one could not be issued and another pass is

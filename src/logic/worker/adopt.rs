@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use skep_base::time::Now;
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::health::recovered_state;
 use super::task_machine::{Desired, HostState, TaskMachine};
-use crate::base::time::Now;
-use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// Error for a task that was running when its node went down and must not start twice.
 const ERR_WENT_DOWN: &str = "its node went down";

@@ -22,17 +22,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{ServiceId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::object::Meta;
+use skep_model::service::{RestartCondition, RestartPolicy};
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::Worker;
 use super::task_machine::{Desired, TaskMachine};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{ServiceId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::data::named_mounts;
-use crate::logic::manager::io::Adopted;
-use crate::logic::orchestrator::{BACKOFF_MAX, is_early_exit};
-use crate::model::object::Meta;
-use crate::model::service::{RestartCondition, RestartPolicy};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::data::named_mounts;
+use crate::manager::io::Adopted;
+use crate::orchestrator::{BACKOFF_MAX, is_early_exit};
 
 /// Terminated successors kept per chain for the report; the oldest are dropped.
 pub(crate) const CHAIN_MAX: usize = 5;

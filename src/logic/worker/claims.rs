@@ -4,15 +4,16 @@
 //! still say that it should run. After a restart without a leader, only the claim keeps that task
 //! from the data. Other tasks that use the data wait, because the claim no longer applies to them.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_model::local_data::{overlaps, parse_volume_name};
+use skep_model::service::Mount;
+use skep_model::task::Task;
+use skep_model::volume_copy::Claims;
+
 use super::io::Output;
 use super::task_machine::TaskMachine;
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::logic::data::named_mounts;
-use crate::model::local_data::{overlaps, parse_volume_name};
-use crate::model::service::Mount;
-use crate::model::task::Task;
-use crate::model::volume_copy::Claims;
+use crate::data::named_mounts;
 
 #[derive(Debug)]
 pub(super) struct HostClaims {

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use skep_base::id::TaskId;
+use skep_base::time::Wall;
+use skep_model::container::ContainerStanding;
+use skep_model::network::Network;
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::Worker;
 use super::health::HealthReport;
 use super::task_machine::{HostState, TaskMachine};
-use crate::base::id::TaskId;
-use crate::base::time::Wall;
-use crate::model::container::ContainerStanding;
-use crate::model::network::Network;
-use crate::model::task::{Task, TaskState, TaskStatus};
 
 /// The containers of one node.
 #[derive(Clone, Debug, Default)]

@@ -5,12 +5,13 @@
 
 use std::sync::Arc;
 
+use skep_base::time::{Now, Span};
+use skep_model::event::{Event, Scope};
+use skep_model::task::{Task, TaskState};
+
 use super::Worker;
 use super::io::{Action, Exit, Input, Outcome, Output};
 use super::task_machine::{HostState, TaskMachine};
-use crate::base::time::{Now, Span};
-use crate::model::event::{Event, Scope};
-use crate::model::task::{Task, TaskState};
 
 /// The parts of a task's state that events depend on.
 #[derive(Clone, Debug)]
@@ -44,7 +45,7 @@ impl Snapshot {
 
 impl Worker {
     /// As [`Worker::step`], and returns the resulting container events.
-    pub fn step_with_events(
+    pub(crate) fn step_with_events(
         &mut self,
         now: Now,
         input: Input,
@@ -125,10 +126,11 @@ fn changes(before: &Snapshot, after: Option<&Snapshot>, started: bool) -> Vec<Ev
 
 #[cfg(test)]
 mod tests {
+    use skep_base::time::Wall;
+
     use super::HostState::{Cleaned, Created, Empty, Exited, Partial, Running};
     use super::*;
-    use crate::base::time::Wall;
-    use crate::logic::fixture;
+    use crate::fixture;
 
     fn state(host: HostState) -> Snapshot {
         let (healthy, exit, uptime, stopping, rejected) = Default::default();

@@ -11,15 +11,16 @@
 //! below feature level 3 ignore references to files, so `Task::required_level` keeps such tasks off
 //! them.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::time::Now;
+use skep_model::protocol::delivery::{Content, Contents, Delivery, Key};
+use skep_model::security::registry_auth;
+use skep_model::task::{Task, TaskState};
+
 use super::io::Output;
 use super::task_machine::TaskMachine;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::base::time::Now;
-use crate::logic::manager::io::Assignments;
-use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
-use crate::model::security::registry_auth;
-use crate::model::task::{Task, TaskState};
+use crate::manager::io::Assignments;
 
 /// Keys in one request; the others follow in later ones.
 const REQUEST_KEYS_MAX: usize = 1_024;

@@ -30,13 +30,14 @@
 
 use std::sync::Arc;
 
+use skep_base::id::TaskId;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::service;
+use skep_model::task::TaskState;
+
 use super::Worker;
 use super::io::{Probe, ProbeResult};
 use super::task_machine::{HostState, TaskMachine};
-use crate::base::id::TaskId;
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::model::service;
-use crate::model::task::TaskState;
 
 /// Docker's default probe interval and timeout.
 const INTERVAL: Span = Span::from_secs(30);
@@ -420,8 +421,9 @@ pub(super) const fn recovered_state(healthy: bool) -> TaskState {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::service::Health as Spec;
+
     use super::*;
-    use crate::model::service::Health as Spec;
 
     fn spec(test: &[&str]) -> Spec {
         Spec { test: test.iter().map(|word| (*word).to_owned()).collect(), ..Spec::default() }

@@ -4,17 +4,18 @@
 //! A *local stop* belongs to a Compose container, and so also holds that container's later tasks.
 //! It ends with a local start, and when a manager restarts or recreates the container.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::{Now, Wall};
+use skep_model::status::Wait;
+use skep_model::task::{Task, TaskState};
+
 use super::Worker;
 use super::containers::ContainerExit;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::{Now, Wall};
-use crate::model::status::Wait;
-use crate::model::task::{Task, TaskState};
 
 /// The containers that a user has stopped on this node, each with its `ForceUpdate` at that time.
-pub type LocalStops = BTreeMap<TaskId, u64>;
+pub(crate) type LocalStops = BTreeMap<TaskId, u64>;
 
 /// A command of this node's user. The caller signals the container, and persists a stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

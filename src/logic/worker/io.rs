@@ -11,19 +11,21 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Span, Time, Wall};
+use skep_model::cluster::Fence;
+use skep_model::network::Network;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::delivery::{Content, Contents, TaskFile};
+use skep_model::protocol::route::{ListenKey, RouteError, RouteTable};
+use skep_model::service::ContainerSpec;
+use skep_model::task::Task;
+use skep_model::volume_copy::{Claims, Mismatch};
+
 use super::health::HealthCheck;
 use super::interruptions::{LocalCommand, LocalStops};
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::{Span, Time, Wall};
-use crate::logic::manager::io::{Assignments, Fence, Report};
-use crate::logic::mesh::{self, InterfaceAddresses, MeshRecords};
-use crate::model::network::Network;
-use crate::model::node::NodeDescription;
-use crate::model::protocol::delivery::{Content, Contents, TaskFile};
-use crate::model::protocol::route::{ListenKey, RouteError, RouteTable};
-use crate::model::service::ContainerSpec;
-use crate::model::task::Task;
-use crate::model::volume_copy::{Claims, Mismatch};
+use crate::manager::io::{Assignments, Report};
+use crate::mesh::{self, InterfaceAddresses, MeshRecords};
 
 /// An input to the worker.
 #[derive(Clone, Debug)]

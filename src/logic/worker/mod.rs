@@ -29,7 +29,7 @@
 //! data. The worker does not wait for these writes.
 //!
 //! **Claims.** The host checks a task's data against the node's claims before each start
-//! ([`crate::model::volume_copy`]). A task whose data is missing or outdated waits.
+//! ([`skep_model::volume_copy`]). A task whose data is missing or outdated waits.
 //!
 //! **Images** are pulled only when missing, because the digest was resolved at service creation.
 //!
@@ -59,30 +59,33 @@ mod writers;
 
 use std::sync::Arc;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::cluster::Fence;
+use skep_model::network::Network;
+use skep_model::protocol::delivery::Contents;
+use skep_model::task::TaskState;
+
 use self::actions::PinnedAddresses;
+pub(crate) use self::chain::CHAIN_MAX;
 use self::chain::RestartChain;
+pub(crate) use self::containers::ContainerExit;
+pub use self::containers::{Container, Containers};
 use self::files::FileCache;
+pub use self::health::{HealthCheck, HealthReport, HealthStatus};
 use self::interruptions::Interruption;
+pub use self::interruptions::LocalCommand;
+pub(crate) use self::interruptions::LocalStops;
 use self::io::{Config, Input, Output, RecoveredTask, RefusedPort};
 use self::restarts::RestartCounts;
+pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
+pub use self::routes::EPHEMERAL_PORTS;
 use self::routes::Routes;
 use self::session::Session;
 use self::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::manager::io::{Assignments, Fence, Report};
-use crate::logic::mesh::{MeshRecords, Update};
-use crate::model::network::Network;
-use crate::model::protocol::delivery::Contents;
-use crate::model::task::TaskState;
-
-pub(crate) use self::chain::CHAIN_MAX;
-pub use self::containers::{Container, ContainerExit, Containers};
-pub use self::health::{HealthCheck, HealthReport, HealthStatus, ProbeRecord};
-pub use self::interruptions::{LocalCommand, LocalStops};
-pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
-pub use self::routes::EPHEMERAL_PORTS;
+use crate::manager::io::{Assignments, Report};
+use crate::mesh::{MeshRecords, Update};
 
 /// How long after startup the proxy keeps its existing table while waiting for the first
 /// assignments.
@@ -147,7 +150,7 @@ impl Worker {
     }
 
     /// Processes one input. Never blocks or fails.
-    pub fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
+    pub(crate) fn step(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Tick => {}
             Input::Assignments(assignments) => self.apply_assignments(now, assignments, out),
@@ -216,13 +219,13 @@ impl Worker {
     /// Whether the assignments pass the fence check. A sole manager always passes: no other can
     /// have superseded it, and after a full disk its term may be lower than one it sent before.
     #[must_use]
-    pub fn accepts(&self, assignments: &Assignments) -> bool {
+    pub(crate) fn accepts(&self, assignments: &Assignments) -> bool {
         assignments.fence >= self.fence || self.session.is_single_manager()
     }
 
     /// Adds tasks of earlier runs that were recovered late. Call this before passing the
     /// assignments that include them.
-    pub fn add_recovered(&mut self, now: Now, recovered: &[RecoveredTask]) {
+    pub(crate) fn add_recovered(&mut self, now: Now, recovered: &[RecoveredTask]) {
         for recovered in recovered {
             let state = || TaskMachine::recovered(recovered, now);
             self.tasks.entry(recovered.task.id).or_insert_with(state);
@@ -231,7 +234,7 @@ impl Worker {
 
     /// When to call [`Worker::step`] with [`Input::Tick`] even if nothing happens.
     #[must_use]
-    pub fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         let wake = self.tasks.values().filter_map(|state| state.wake);
         let session = self.session.deadline(self.tasks.values());
         let table = self.table_hold_until.or_else(|| self.routes.deadline());
@@ -252,12 +255,12 @@ impl Worker {
 
     /// The ingress ports that the proxy has opened or refused. Empty while it applies a change.
     #[must_use]
-    pub fn applied_ingress_ports(&self) -> Vec<crate::model::protocol::route::ListenKey> {
+    pub fn applied_ingress_ports(&self) -> Vec<skep_model::protocol::route::ListenKey> {
         self.routes.applied_ingress_ports()
     }
 
     /// The networks of this node's tasks.
-    pub fn networks(&self) -> impl Iterator<Item = &Network> {
+    pub(crate) fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values().map(AsRef::as_ref)
     }
 
@@ -281,7 +284,7 @@ impl Worker {
 
     /// This node's tasks with their current status, including those that no manager knows yet.
     #[must_use]
-    pub fn tasks(&self) -> Vec<Arc<crate::model::task::Task>> {
+    pub fn tasks(&self) -> Vec<Arc<skep_model::task::Task>> {
         let current = |state: &TaskMachine| {
             let mut task = state.task.as_ref().clone();
             task.status = state.status.clone();

@@ -1,7 +1,8 @@
 //! Decides the next action for one task. Pure.
 
+use skep_base::time::{Span, Time};
+
 use super::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine};
-use crate::base::time::{Span, Time};
 
 /// How long to wait for the proxy to remove a task from the rotation before sending the stop
 /// signal.

@@ -7,12 +7,13 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Now;
+use skep_model::name::Name;
+use skep_model::task::{Task, TaskState};
+
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::Now;
-use crate::model::name::Name;
-use crate::model::task::{Task, TaskState};
 
 /// This node's started tasks that offer a namespace or borrow an address, until they are cleaned up.
 pub(super) struct Owners(Vec<Owner>);

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 
+use skep_base::time::{Now, Time};
+use skep_model::event::Event;
+
 use super::Worker;
 use super::io::{self, RecoveredTask};
-use crate::base::time::{Now, Time};
-use crate::logic::manager::io::Assignments;
-use crate::model::event::Event;
+use crate::manager::io::Assignments;
 
 /// The most inputs that wait for a recovery. The worker then continues without its result, and finds
 /// the containers when it prepares their tasks again.
@@ -89,7 +90,7 @@ impl WorkerQueue {
 
     /// The input that [`Self::advance`] handles next.
     #[must_use]
-    pub fn peek(&self) -> Option<&io::Input> {
+    pub(crate) fn peek(&self) -> Option<&io::Input> {
         self.inputs.front().filter(|_| self.recovery != Recovery::Running)
     }
 

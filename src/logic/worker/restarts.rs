@@ -3,9 +3,10 @@
 //! The counts live in memory only. They are kept on the worker because it sees each termination
 //! exactly once, with or without a manager.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+
 use super::task_machine::TaskMachine;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
 
 /// Above this many services, the counts of those without a task on this node are dropped.
 const SERVICES_MAX: usize = 256;

@@ -14,21 +14,22 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_base::time::{Now, Span, Time};
+use skep_model::network::{Connectivity, Network};
+use skep_model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
+use skep_model::service::{Port, PublishMode};
+use skep_model::task::{Address, TaskState};
+
 use super::chain::RestartChain;
 use super::io::{Config, Output, RefusedPort};
 use super::next_step::INTERFACE_TIMEOUT;
 use super::task_machine::{Desired, HostState, TaskMachine};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::base::time::{Now, Span, Time};
-use crate::logic::mesh::{
+use crate::mesh::{
     self, InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update,
 };
-use crate::logic::template::Context;
-use crate::model::network::{Connectivity, Network};
-use crate::model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
-use crate::model::service::{Port, PublishMode};
-use crate::model::task::{Address, TaskState};
+use crate::template::Context;
 
 /// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
 pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;

@@ -2,7 +2,7 @@
 //! expire.
 //!
 //! **Leases.** A task with a lease must be dead before the managers start a replacement or promote
-//! a standby. [`crate::model::lease`] has the times. The managers count from their last contact
+//! a standby. [`skep_model::lease`] has the times. The managers count from their last contact
 //! with the node. The worker counts from when it *sent* the last request that the leader responded
 //! to, which is never later. The managers' margin covers the kill itself and clock drift. A newly
 //! started daemon has had no contact, so it counts from its start.
@@ -18,12 +18,13 @@
 //! A start that is delayed until the lease expires is skipped
 //! ([`Action::Start`](super::io::Action)).
 
+use skep_base::time::{Now, Span, Time};
+use skep_model::lease::Lease;
+use skep_model::task::{LEASE, LEASE_GRACE_MAX};
+
 use super::Worker;
 use super::io::Output;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::base::time::{Now, Span, Time};
-use crate::model::lease::Lease;
-use crate::model::task::{LEASE, LEASE_GRACE_MAX};
 
 /// How long after startup to wait for a manager before resuming recovered tasks.
 pub(crate) const STARTUP_HOLD: Span = Span::from_secs(2);

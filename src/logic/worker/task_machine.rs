@@ -8,13 +8,14 @@
 
 use std::sync::Arc;
 
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::service::RestartCondition;
+use skep_model::status::Wait;
+use skep_model::task::{Address, Task, TaskState, TaskStatus};
+
 use super::health::{Health, HealthCheck};
 use super::interruptions::Interruption;
 use super::io::{Exit, RecoveredContainer, RecoveredTask};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::model::service::RestartCondition;
-use crate::model::status::Wait;
-use crate::model::task::{Address, Task, TaskState, TaskStatus};
 
 /// Initial delay before retrying a failed action; doubles up to [`RETRY_MAX`].
 pub(crate) const RETRY_MIN: Span = Span::from_secs(1);

@@ -7,16 +7,17 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Now;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{DataLabels, overlaps};
+use skep_model::service::Mount;
+use skep_model::task::Task;
+
 use super::claims::keeps_image_path_in;
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::Now;
-use crate::logic::data::named_mounts;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{DataLabels, overlaps};
-use crate::model::service::Mount;
-use crate::model::task::Task;
+use crate::data::named_mounts;
 
 /// The tasks on this node that are no longer desired, but may still write to a volume or bind. The
 /// flag says that the task's slot was removed.

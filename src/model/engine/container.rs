@@ -1,10 +1,11 @@
 //! Engine API types for the containers of tasks: the list and the inspection.
 
+use skep_base::collections::BTreeMap;
+
 use super::container_spec::{DeviceMapping, HealthConfig, Mount, Ulimit};
 use super::image::GraphDriver;
 use super::state::RunState;
 use super::{Empty, Labels, engine};
-use crate::base::collections::BTreeMap;
 
 /// The published addresses of each port, such as `80/tcp`. `None` for a port that is only exposed.
 pub type PortMap = BTreeMap<String, Option<Vec<PortBinding>>>;

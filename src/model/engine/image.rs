@@ -1,8 +1,9 @@
 //! Images as the Engine API shows them.
 
+use skep_base::collections::BTreeMap;
+
 use super::container_spec::HealthConfig;
 use super::{Empty, Labels, engine};
-use crate::base::collections::BTreeMap;
 
 /// The response header of `GET /images/get` that has the archive's size. Docker does not send it.
 pub const ARCHIVE_SIZE_HEADER: &str = "X-Skep-Archive-Size";

@@ -36,8 +36,7 @@ pub mod usage;
 pub mod volume;
 
 use serde::Serializer;
-
-use crate::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 /// `Labels` and every other string map, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;
@@ -72,7 +71,7 @@ macro_rules! engine {
                 $(#[$fm])*
                 #[serde(
                     $(rename = $fj,)?
-                    skip_serializing_if = "crate::model::engine::unset"
+                    skip_serializing_if = "crate::engine::unset"
                 )]
                 pub $f: $ft,
             )*)?
@@ -86,7 +85,7 @@ macro_rules! engine {
                     $(#[$om])*
                     #[serde(
                         $(rename = $oj,)?
-                        skip_serializing_if = "crate::model::engine::unset"
+                        skip_serializing_if = "crate::engine::unset"
                     )]
                     pub $o: $ot,
                 )*)?

@@ -1,8 +1,8 @@
 //! Networks as the Engine API shows them: one shape in lists, another inside a task.
 
-use super::{Driver, Labels, Version, engine};
+use skep_base::collections::BTreeMap;
 
-use crate::base::collections::BTreeMap;
+use super::{Driver, Labels, Version, engine};
 
 engine! {
     /// An element of `GET /networks`.

@@ -4,7 +4,7 @@ use super::state::Reachability;
 use super::swarm::TlsInfo;
 use super::task::{Platform, Resources};
 use super::{Labels, Version, engine};
-use crate::model::node::NodeState;
+use crate::node::NodeState;
 
 engine! {
     /// A node of the cluster.

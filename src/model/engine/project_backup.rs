@@ -15,7 +15,7 @@ use super::decode::read;
 use super::engine;
 use super::project::LeftOut;
 use super::task::Platform;
-use crate::model::image::reference::Reference;
+use crate::image::reference::Reference;
 
 pub const MANIFEST: &str = "manifest.json";
 
@@ -169,7 +169,7 @@ impl Manifest {
 mod tests {
     use super::*;
 
-    const GOLDEN: &str = include_str!("../../../../tests/data/wire/project-backup-1.json");
+    const GOLDEN: &str = include_str!("../../../tests/data/wire/project-backup-1.json");
 
     fn sample() -> Manifest {
         let archive = |name: &str, file: &str| Archive {
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_manifest_has_a_golden_text() {
-        expect_test::expect_file!["../../../../tests/data/wire/project-backup-1.json"]
+        expect_test::expect_file!["../../../tests/data/wire/project-backup-1.json"]
             .assert_eq(&sample().encode());
         assert_eq!(
             Manifest::decode(GOLDEN.as_bytes()).map(|it| it.encode()),
@@ -228,7 +228,7 @@ mod tests {
         manifest.data[0].targets = vec!["/data".into()];
         manifest.data[0].is_linked_file = true;
         manifest.data[0].is_earlier_folder = true;
-        expect_test::expect_file!["../../../../tests/data/wire/project-backup-level-13.json"]
+        expect_test::expect_file!["../../../tests/data/wire/project-backup-level-13.json"]
             .assert_eq(&manifest.encode());
     }
 

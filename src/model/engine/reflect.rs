@@ -1,8 +1,7 @@
 //! Describes JSON types at run time, for the decoder and for `--format` templates.
 
 use serde::de::IgnoredAny;
-
-use crate::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 /// A value that can be inspected and filled in without knowing its type.
 pub trait Reflect {
@@ -56,7 +55,7 @@ macro_rules! named_enum {
         }
 
         const _: () = {
-            use $crate::model::engine::reflect::{Named, Reflect, Shape};
+            use $crate::engine::reflect::{Named, Reflect, Shape};
 
             impl std::fmt::Display for $name {
                 fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -147,7 +146,7 @@ macro_rules! json_keys {
     (@key $field:ident $key:literal) => { concat!("=", $key) };
     ($name:ident { $($field:ident $(: $key:literal)? $(as $go:ident)?),* $(,)? }) => {
         const _: () = {
-            use $crate::model::engine::reflect::{Reflect, Shape};
+            use $crate::engine::reflect::{Reflect, Shape};
 
             impl Reflect for $name {
                 fn reset(&mut self) -> Shape<'_> {
@@ -175,7 +174,7 @@ macro_rules! json_keys {
                     D: serde::Deserializer<'de>,
                 {
                     let mut value = Self::default();
-                    $crate::model::engine::decode::read(&mut value, from)?;
+                    $crate::engine::decode::read(&mut value, from)?;
                     Ok(value)
                 }
             }

@@ -1,7 +1,7 @@
 //! Parses Docker's `--security-opt` syntax, which Compose files use as `security_opt`.
 
 use super::container_spec::{Privileges, SeLinuxContext, SecurityProfile};
-use crate::model::service::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
+use crate::service::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
 
 impl Privileges {
     /// Applies one option, written as `KEY=VALUE` or `KEY:VALUE`. An option that names a default

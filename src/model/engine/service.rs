@@ -2,7 +2,7 @@
 
 use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
-use crate::model::service::UpdateState;
+use crate::service::UpdateState;
 
 engine! {
     /// A service and its status.

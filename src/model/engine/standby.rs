@@ -1,9 +1,10 @@
 //! Standby copies as the API shows them. Durations are in nanoseconds.
 
+use skep_base::time::Span;
+
 use super::engine;
 use super::state::StandbyState;
-use crate::base::time::Span;
-use crate::model::standby::{FailureKind, Settings};
+use crate::standby::{FailureKind, Settings};
 
 engine! {
     /// One node's copy of a group of volumes and bind sources.
@@ -151,7 +152,7 @@ impl Standby {
     /// Whether it keeps this volume or bind source.
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
-        self.data.iter().any(|it| crate::model::local_data::contains(it, name))
+        self.data.iter().any(|it| crate::local_data::contains(it, name))
     }
 }
 

@@ -1,7 +1,8 @@
 //! The responses of `GET /containers/{id}/stats` and `GET /containers/{id}/top`.
 
+use skep_base::collections::BTreeMap;
+
 use super::engine;
-use crate::base::collections::BTreeMap;
 
 engine! {
     /// One sample of a container's resource usage. `preread` and `precpu_stats` repeat the

@@ -1,8 +1,9 @@
 //! The cluster as the Engine API shows it.
 
+use skep_base::time::Span;
+
 use super::{Driver, Labels, Version, engine};
-use crate::base::time::Span;
-use crate::model::dispatcher::HEARTBEAT_MIN;
+use crate::dispatcher::HEARTBEAT_MIN;
 
 engine! {
     /// `GET /swarm`, and without the tokens `Swarm.Cluster` of `/info`.

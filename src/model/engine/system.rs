@@ -1,10 +1,11 @@
 //! Engine API types for host and version information.
 
+use skep_base::collections::BTreeMap;
+
 use super::state::Membership;
 use super::swarm::Swarm;
 use super::task::GenericResource;
 use super::{Labels, engine};
-use crate::base::collections::BTreeMap;
 
 engine! {
     /// `GET /version`.

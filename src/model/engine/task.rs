@@ -1,11 +1,12 @@
 //! Tasks and the template they are made from, as the Engine API shows them.
 
+use skep_base::units::human_size_3;
+
 use super::container_spec::ContainerSpec;
 use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
-use crate::base::units::human_size_3;
-use crate::model::task::TaskState;
+use crate::task::TaskState;
 
 /// With this request header, the lists of services, tasks and nodes, and their logs, show only what the
 /// daemon's own node runs. They then need no manager.
@@ -17,7 +18,7 @@ engine! {
         always {
             hostname: String,
             /// The names of the tasks' services, by ID.
-            services: crate::base::collections::BTreeMap<String, String>,
+            services: skep_base::collections::BTreeMap<String, String>,
             tasks: Vec<Task>,
         }
     }

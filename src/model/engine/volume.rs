@@ -1,13 +1,14 @@
 //! Volumes as the Engine API shows them.
 
+use skep_base::collections::BTreeMap;
+
 use super::standby::Standby;
 use super::state::CopyNodeState;
 use super::{Labels, engine};
-use crate::base::collections::BTreeMap;
-use crate::model::edits::Edits;
-use crate::model::volume::NodeVolume;
-use crate::model::volume_copy::Stamp;
-use crate::model::volume_move::Phase;
+use crate::edits::Edits;
+use crate::volume::NodeVolume;
+use crate::volume_copy::Stamp;
+use crate::volume_move::Phase;
 
 /// The response header with the estimated size of a volume's archive.
 pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
@@ -117,7 +118,7 @@ engine! {
         }
     }
 
-    /// As [`crate::model::volume_copy::Stamp`]. Both fields are 0 for a path without a stamp.
+    /// As [`crate::volume_copy::Stamp`]. Both fields are 0 for a path without a stamp.
     DataStamp {
         always { id: u64, generation: u64 }
     }

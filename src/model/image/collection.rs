@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeSet;
 
 use super::digest::Digest;
-use crate::base::collections::BTreeSet;
 
 /// The file system of the image store, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

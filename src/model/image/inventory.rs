@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::digest::Digest;
 use super::reference::Reference;
-use crate::model::node::Platform;
+use crate::node::Platform;
 
 /// The most images that a node reports. Further ones are left out.
 pub const IMAGES_MAX: usize = 2_048;

@@ -18,7 +18,7 @@ pub const DEFAULT_DOMAIN: &str = "docker.io";
 pub(crate) const DEFAULT_TAG: &str = "latest";
 
 /// Maximum length of a name, excluding the domain.
-pub const NAME_CHARS_MAX: usize = 255;
+pub(crate) const NAME_CHARS_MAX: usize = 255;
 
 /// The longest tag.
 pub(crate) const TAG_CHARS_MAX: usize = 128;

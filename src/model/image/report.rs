@@ -3,7 +3,7 @@
 use super::digest::Digest;
 use super::platform::Platform;
 use super::variant::ImageVariant;
-use crate::model::engine::reflect::json_keys;
+use crate::engine::reflect::json_keys;
 
 /// One step of an image's build.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

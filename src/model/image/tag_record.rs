@@ -4,12 +4,12 @@
 //! another image under the tag therefore does not change what other nodes run.
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::{self, Kind, WireError};
+use skep_base::id::ServiceId;
 
 use super::digest::Digest;
-use crate::base::collections::BTreeMap;
-use crate::base::id::ServiceId;
-use crate::model::encoding::wire::{self, Kind, WireError};
-use crate::model::resource::PAYLOAD_BYTES_MAX;
+use crate::resource::PAYLOAD_BYTES_MAX;
 
 /// The resource's kind in the store.
 pub const RESOURCE_KIND: &str = "image-tags";
@@ -51,7 +51,7 @@ mod tests {
         let record = TagRecord([((ServiceId::new(7), "app:1".to_owned()), Digest([3; 32]))].into());
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../../tests/data/wire/image-tags-1.hex"]
+        expect_test::expect_file!["../../../tests/data/wire/image-tags-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(TagRecord::decode(&bytes), Ok(record));
     }

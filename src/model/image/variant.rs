@@ -4,9 +4,10 @@
 //! service would get another image. A service is still pinned to the index where possible, because
 //! a standby may have another architecture.
 
+use skep_base::collections::BTreeSet;
+
 use super::digest::Digest;
 use super::platform::Platform;
-use crate::base::collections::BTreeSet;
 
 /// The manifest that an image has for one platform.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@
 
 use std::net::Ipv4Addr;
 
-use crate::model::floating_ip::Mac;
+use crate::floating_ip::Mac;
 
 /// The size of an ARP packet for IPv4 over Ethernet.
 pub const PACKET_BYTES: usize = 28;
@@ -118,7 +118,7 @@ mod tests {
             assert_eq!(decode(IP, &bytes), Some(Packet { from: MAC, message: Some((kind, RANK)) }));
             assert_eq!(decode(RANK.address, &bytes), None, "another floating IP");
         }
-        expect_test::expect_file!["../../../../tests/data/wire/floating-arp-level-6.txt"]
+        expect_test::expect_file!["../../../tests/data/wire/floating-arp-level-6.txt"]
             .assert_eq(&golden);
     }
 

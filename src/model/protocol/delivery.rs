@@ -5,17 +5,17 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{ConfigId, SecretId};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{ConfigId, SecretId};
-use crate::model::payload::{FileRef, PayloadKind};
-use crate::model::service::ContainerSpec;
+use crate::payload::{FileRef, PayloadKind};
+use crate::service::ContainerSpec;
 
 /// The feature level at which nodes receive secrets, configs and registry credentials.
 pub const LEVEL: u32 = 3;
 
 /// The total size of one task's secrets and configs, which its node keeps in memory.
-pub(crate) const TASK_FILES_BYTES_MAX: usize = 128 << 20;
+pub const TASK_FILES_BYTES_MAX: usize = 128 << 20;
 
 /// Identifies a secret, a config, or the credentials for an image repository.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -111,12 +111,12 @@ impl ContainerSpec {
     /// The feature level that the container needs although its encoding does not show it. Older
     /// releases would start it without its secrets and configs, and reject a quoted `{{`.
     #[must_use]
-    pub(crate) fn implicit_level(&self) -> u32 {
+    pub fn implicit_level(&self) -> u32 {
         let has_literal = self.env.iter().any(|entry| entry.contains(r#""{{""#));
         if has_literal || self.files().next().is_some() {
             LEVEL
         } else {
-            crate::model::encoding::schema::BASE_LEVEL
+            skep_base::encoding::schema::BASE_LEVEL
         }
     }
 }

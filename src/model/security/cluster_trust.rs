@@ -6,12 +6,12 @@
 //! **Invariant:** its `Debug` output contains no secrets.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Wall};
 
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Wall};
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
-use crate::model::node::Role;
+use crate::node::Role;
 
 /// The resource's kind.
 pub const RESOURCE_KIND: &str = "trust";
@@ -27,7 +27,7 @@ pub const ROOTS_MAX: usize = 3;
 
 /// Maximum number of revoked nodes; the oldest is dropped first. A dropped node's certificate is
 /// usable only until it expires.
-pub const REMOVED_MAX: usize = 1_024;
+pub(crate) const REMOVED_MAX: usize = 1_024;
 
 /// The layout version of the record.
 const VERSION: u16 = 2;
@@ -59,7 +59,7 @@ pub struct ClusterTrust {
 impl ClusterTrust {
     /// The role that a join secret grants, or `None` if it is invalid. Runs in constant time.
     #[must_use]
-    pub(crate) const fn role_of(&self, secret: u128) -> Option<Role> {
+    pub const fn role_of(&self, secret: u128) -> Option<Role> {
         let (worker, manager) = (self.worker_secret ^ secret, self.manager_secret ^ secret);
         match (worker, manager) {
             (0, _) => Some(Role::Worker),
@@ -100,7 +100,7 @@ impl ClusterTrust {
     }
 
     /// Makes the next root the issuer, once all nodes trust it. The previous root stays trusted.
-    pub(crate) fn issue_from_next(&mut self, now: Wall) {
+    pub fn issue_from_next(&mut self, now: Wall) {
         if let Some(key) = self.next_key.take() {
             self.roots.rotate_right(1);
             (self.key, self.renew_since) = (key, now);
@@ -108,14 +108,14 @@ impl ClusterTrust {
     }
 
     /// Drops the previous roots, once all nodes have certificates from the issuing one.
-    pub(crate) fn finish_rotation(&mut self) {
+    pub fn finish_rotation(&mut self) {
         if self.next_key.is_none() {
             self.roots.truncate(1);
         }
     }
 
     /// Revokes the certificate of a removed node.
-    pub(crate) fn revoke(&mut self, node: NodeId) {
+    pub fn revoke(&mut self, node: NodeId) {
         self.removed.retain(|it| *it != node);
         let excess = (self.removed.len() + 1).saturating_sub(REMOVED_MAX);
         self.removed.drain(..excess);
@@ -172,7 +172,7 @@ mod tests {
     fn encoding_is_frozen_and_debug_hides_secrets() {
         let trust = trust();
         let bytes = trust.encode().unwrap();
-        expect_test::expect_file!["../../../../tests/data/wire/cluster-trust-2.hex"]
+        expect_test::expect_file!["../../../tests/data/wire/cluster-trust-2.hex"]
             .assert_eq(&hex(&bytes));
         assert_eq!(ClusterTrust::decode(&bytes), Ok(trust.clone()));
         assert!(ClusterTrust::decode(&bytes[..bytes.len() - 1]).is_err());

@@ -7,7 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::base::id::{ID_CHARS, Id};
+use skep_base::id::{ID_CHARS, Id};
 
 /// The prefix of every token; the 1 is the format version.
 const PREFIX: &str = "SWMTKN-1-";

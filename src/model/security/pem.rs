@@ -1,6 +1,6 @@
 //! PEM encoding of certificates (RFC 7468), for display.
 
-use crate::base::base64;
+use skep_base::base64;
 
 /// Characters per line.
 const LINE_CHARS: usize = 64;

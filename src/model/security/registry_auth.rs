@@ -6,11 +6,11 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
 
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
-use crate::model::image::reference::Reference;
-use crate::model::service::Service;
+use crate::image::reference::Reference;
+use crate::service::Service;
 
 /// The resource's kind in the store.
 pub const KIND: &str = "registry-auth";
@@ -96,7 +96,6 @@ mod tests {
             assert!(!format!("{record:?}").contains("pw"));
             assert_eq!(RegistryAuth::decode(&bytes), Ok(record));
         }
-        expect_test::expect_file!["../../../../tests/data/wire/registry-auth-1.hex"]
-            .assert_eq(&text);
+        expect_test::expect_file!["../../../tests/data/wire/registry-auth-1.hex"].assert_eq(&text);
     }
 }

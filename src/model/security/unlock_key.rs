@@ -10,9 +10,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
 
 /// The resource kind, shared with the cluster trust.
 pub const RESOURCE_KIND: &str = super::cluster_trust::RESOURCE_KIND;
@@ -160,7 +159,7 @@ mod tests {
             assert_eq!(Autolock::decode(&bytes), Ok(record));
             assert!(Autolock::decode(&bytes[..bytes.len() - 1]).is_err());
         }
-        expect_test::expect_file!["../../../../tests/data/wire/autolock-1.hex"].assert_eq(&text);
+        expect_test::expect_file!["../../../tests/data/wire/autolock-1.hex"].assert_eq(&text);
     }
 
     proptest! {

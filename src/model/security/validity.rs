@@ -7,8 +7,8 @@
 //!   checked, so a certificate from an issuer with a fast clock is valid.
 //! * An expired certificate can be renewed, so a wrong verdict costs only a renewal.
 
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Span, Wall};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Wall};
 
 const DAY: Span = Span::from_secs(86_400);
 
@@ -100,7 +100,7 @@ impl Validity {
 
     /// The length of the period.
     #[must_use]
-    pub const fn lifetime(self) -> Span {
+    pub(crate) const fn lifetime(self) -> Span {
         Span(self.not_after.0.saturating_sub(self.not_before.0))
     }
 
@@ -130,15 +130,16 @@ pub fn is_renewal_due(certificate: &CurrentCertificate, seed: u64, times: &TimeS
 /// Whether the wall clock jumped by more than a day between two readings. The leader then reissues
 /// all certificates.
 #[must_use]
-pub(crate) const fn clock_stepped(earlier: Now, later: Now) -> bool {
+pub const fn clock_stepped(earlier: Now, later: Now) -> bool {
     let expected = earlier.wall.0.saturating_add(later.mono.since(earlier.mono).0);
     expected.abs_diff(later.wall.0) > CLOCK_STEP_THRESHOLD.0
 }
 
 #[cfg(test)]
 mod tests {
+    use skep_base::time::Time;
+
     use super::*;
-    use crate::base::time::Time;
 
     const YEAR: u64 = 365 * DAY.0;
     const BUILD: Wall = Wall(56 * YEAR);
@@ -189,7 +190,7 @@ mod tests {
     #[test]
     fn renewal_is_spread_between_50_and_80_percent() {
         let validity = Validity::from_base(BUILD, Span(1_000_000));
-        let points: crate::base::collections::BTreeSet<u64> =
+        let points: skep_base::collections::BTreeSet<u64> =
             (0..1_000).map(|seed| validity.renewal_age(seed).0).collect();
         assert!(points.first().is_some_and(|first| (500_000..520_000).contains(first)));
         assert!(points.last().is_some_and(|last| (780_000..=800_000).contains(last)));

@@ -1,7 +1,7 @@
 //! Rewrites the schedules of other tools, such as ofelia and swarm-cronjob, as five cron fields. The
 //! store holds only that form, which every release reads.
 
-use crate::base::duration::parse_positive_duration;
+use skep_base::duration::parse_positive_duration;
 
 const MINUTE_NANOS: i64 = 60_000_000_000;
 

@@ -5,17 +5,17 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::schema::{Advisory, Since};
+use skep_base::id::{ConfigId, NetworkId, SecretId, ServiceId};
+use skep_base::time::{Span, Wall};
 
 use super::as_written::AsWritten;
-use super::encoding::schema::{Advisory, Since};
 use super::name::Name;
 use super::network::HOST;
 use super::object::Meta;
 use super::payload::FileRef;
 use super::task::Address;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{ConfigId, NetworkId, SecretId, ServiceId};
-use crate::base::time::{Span, Wall};
 
 pub mod cron_dialects;
 mod options;
@@ -107,7 +107,7 @@ pub struct ServiceSpec {
 impl ServiceSpec {
     /// Whether the specs differ at most in how they were written, and by a stop or a restart.
     #[must_use]
-    pub(crate) fn has_same_definition(&self, other: &Self) -> bool {
+    pub fn has_same_definition(&self, other: &Self) -> bool {
         let mut other = Self { as_written: self.as_written.clone(), ..other.clone() };
         (other.stopped, other.task.force_update) = (self.stopped, self.task.force_update);
         self.without_update_labels() == other.without_update_labels()
@@ -115,7 +115,7 @@ impl ServiceSpec {
 
     /// Whether the specs differ, but only in the state of `compose update`.
     #[must_use]
-    pub(crate) fn differs_only_in_update_labels(&self, other: &Self) -> bool {
+    pub fn differs_only_in_update_labels(&self, other: &Self) -> bool {
         self.labels != other.labels
             && (self.stopped, self.task.force_update) == (other.stopped, other.task.force_update)
             && self.has_same_definition(other)
@@ -130,7 +130,7 @@ impl ServiceSpec {
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that
     /// are outdated ([`super::task::Task::is_outdated`]) or violate their placement.
     #[must_use]
-    pub(crate) fn differs_for_tasks(&self, other: &Self) -> bool {
+    pub fn differs_for_tasks(&self, other: &Self) -> bool {
         self.task != other.task || self.endpoint != other.endpoint
     }
 }
@@ -163,11 +163,11 @@ impl Mode {
 }
 
 /// Time between the stop signal and SIGKILL when the spec has none.
-pub(crate) const STOP_GRACE: Span = Span::from_secs(10);
+pub const STOP_GRACE: Span = Span::from_secs(10);
 
 impl TaskSpec {
     /// Time between a task's stop signal and SIGKILL.
-    pub(crate) fn stop_grace(&self) -> Span {
+    pub fn stop_grace(&self) -> Span {
         self.container.stop_grace.unwrap_or(STOP_GRACE)
     }
 

@@ -3,10 +3,10 @@
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::schema::{Advisory, Since};
 
 use super::sharing::Sharing;
-use crate::base::collections::BTreeSet;
-use crate::model::encoding::schema::{Advisory, Since};
 
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::protocol::route::Source;
+use crate::protocol::route::Source;
 
 /// One published port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -36,7 +36,7 @@ impl Port {
     /// Whether the ports conflict on one node: same number and protocol, and neither distinct
     /// addresses nor distinct interfaces.
     #[must_use]
-    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
+    pub fn conflicts_with(&self, other: &Self) -> bool {
         let interfaces = [self, other].map(|port| &port.interface);
         let distinct_interfaces =
             interfaces.iter().all(|name| !name.is_empty()) && interfaces[0] != interfaces[1];

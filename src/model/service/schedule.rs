@@ -5,9 +5,9 @@ use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
+use skep_base::time::Wall;
 
 use super::{Mode, Service};
-use crate::base::time::Wall;
 
 /// A longer expression is refused.
 const EXPRESSION_BYTES_MAX: usize = 512;
@@ -41,7 +41,7 @@ pub struct Runs {
 
 impl Runs {
     /// Continues the schedule from `now`.
-    pub(crate) fn restart_at(&mut self, now: Wall) {
+    pub fn restart_at(&mut self, now: Wall) {
         if now < self.handled_until {
             self.rewound_from = self.handled_until;
         }

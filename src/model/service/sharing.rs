@@ -7,8 +7,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{ContainerSpec, TaskSpec};
-use crate::model::name::Name;
-use crate::model::network::Subnet;
+use crate::name::Name;
+use crate::network::Subnet;
 
 /// Starts a mode that joins another service's namespace.
 pub const SERVICE_PREFIX: &str = "service:";
@@ -79,7 +79,7 @@ impl fmt::Display for Share {
 
 impl Sharing {
     #[must_use]
-    pub const fn all(&self) -> [&Share; 3] {
+    pub(crate) const fn all(&self) -> [&Share; 3] {
         [&self.network, &self.pid, &self.ipc]
     }
 
@@ -88,7 +88,7 @@ impl Sharing {
         self.all() != [&Share::None; 3]
     }
 
-    pub(crate) fn has_owner_role(&self) -> bool {
+    pub fn has_owner_role(&self) -> bool {
         self.all().contains(&&Share::Owner)
     }
 
@@ -98,7 +98,7 @@ impl Sharing {
     }
 
     /// Whether `owner`, the service called `name`, offers all namespaces that this one asks of it.
-    pub(crate) fn is_offered_by(&self, name: &Name, owner: &Self) -> bool {
+    pub fn is_offered_by(&self, name: &Name, owner: &Self) -> bool {
         let mut kinds = self.all().into_iter().zip(owner.all());
         kinds.all(|(asked, offered)| asked.joined() != Some(name) || *offered == Share::Owner)
     }
@@ -127,7 +127,7 @@ impl ContainerSpec {
         list.split(',').filter_map(|it| Subnet::parse_block(it).ok()).collect()
     }
 
-    pub(crate) fn can_change_routes(&self) -> bool {
+    pub fn can_change_routes(&self) -> bool {
         can_change_routes(self.options.privileged, &self.cap_add)
     }
 }
@@ -152,7 +152,7 @@ impl TaskSpec {
     }
 
     /// Whether two tasks of a slot would compete for an address, a port or a namespace.
-    pub(crate) fn excludes_overlap(&self) -> bool {
+    pub fn excludes_overlap(&self) -> bool {
         self.sharing().is_used() || self.takes_service_addresses()
     }
 }

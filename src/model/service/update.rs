@@ -1,8 +1,7 @@
 //! Configuration and status of service updates and rollbacks.
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::time::{Span, Wall};
+use skep_base::time::{Span, Wall};
 
 /// How an update or a rollback proceeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

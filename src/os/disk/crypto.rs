@@ -31,8 +31,8 @@ impl LogKey {
     }
 
     /// Distinguishes keys in tests.
-    #[cfg(test)]
-    pub(crate) fn fingerprint(&self) -> String {
+    #[cfg(any(test, feature = "fixtures"))]
+    pub fn fingerprint(&self) -> String {
         let mut text = b"fingerprint".to_vec();
         self.for_file(&[0; SALT_BYTES], b"test").seal(0, b"", &mut text);
         format!("{text:?}")

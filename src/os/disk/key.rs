@@ -4,11 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skep_base::encoding::wire::{Frame, Kind};
+
 use super::crypto::{self, LogKey};
 use super::sealed::{Sealed, Secret};
 use super::state_file::{self, StateFileError};
 use super::{FileError, segment, snapshot};
-use crate::model::encoding::wire::{Frame, Kind};
 
 const FILE_NAME: &str = "log.key";
 
@@ -44,11 +45,7 @@ pub fn load_or_create_key(dir: &Path) -> Result<LogKey, KeyError> {
 
 /// Loads or creates the log key, decrypting it with `secret` if needed. With `seal`, a new key is
 /// stored encrypted.
-pub(crate) fn open_key(
-    dir: &Path,
-    secret: Option<&Secret>,
-    seal: bool,
-) -> Result<LogKey, KeyError> {
+pub fn open_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<LogKey, KeyError> {
     let path = dir.join(FILE_NAME);
     if let Some((key, _was_sealed)) = read(&path, secret)? {
         return Ok(key);
@@ -67,7 +64,7 @@ pub(crate) fn open_key(
 
 /// Rewrites the key file encrypted or in plaintext. Does nothing if it is missing or already in
 /// that form.
-pub(crate) fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(), KeyError> {
+pub fn reseal_key(dir: &Path, secret: Option<&Secret>, seal: bool) -> Result<(), KeyError> {
     let path = dir.join(FILE_NAME);
     match read(&path, secret)? {
         Some((key, was_sealed)) if was_sealed != seal => {

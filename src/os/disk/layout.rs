@@ -23,9 +23,9 @@ use std::path::{Path, PathBuf};
 use nix::sys::statfs::{FsType, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
+use skep_base::id::TaskId;
 
 use super::FileError;
-use crate::base::id::TaskId;
 
 /// Persistent state; `/var/lib/skep` by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +68,7 @@ impl DataRoot {
 
     /// Identity and keys of the node.
     #[must_use]
-    pub(crate) fn node(&self) -> PathBuf {
+    pub fn node(&self) -> PathBuf {
         self.0.join("node")
     }
 
@@ -80,12 +80,12 @@ impl DataRoot {
 
     /// One directory per task.
     #[must_use]
-    pub(crate) fn tasks(&self) -> PathBuf {
+    pub fn tasks(&self) -> PathBuf {
         self.0.join("tasks")
     }
 
     #[must_use]
-    pub(crate) fn task(&self, id: TaskId) -> PathBuf {
+    pub fn task(&self, id: TaskId) -> PathBuf {
         self.tasks().join(id.to_string())
     }
 

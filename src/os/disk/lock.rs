@@ -73,7 +73,7 @@ impl RootLock {
 
 /// The PID of the daemon that holds a root's lock, if any.
 #[must_use]
-pub(crate) fn holder_of(root: &Path) -> Option<u32> {
+pub fn holder_of(root: &Path) -> Option<u32> {
     let file = File::open(root.join("lock")).ok()?;
     match Flock::lock(file, FlockArg::LockSharedNonblock) {
         Err((file, Errno::EWOULDBLOCK)) => read_pid(file),

@@ -8,12 +8,12 @@ mod crypto;
 pub mod key;
 pub mod layout;
 pub mod lock;
-pub(crate) mod newest_segment;
+pub mod newest_segment;
 mod recover;
 mod replay;
 pub mod sealed;
 mod segment;
-pub mod snapshot;
+pub(crate) mod snapshot;
 pub mod state_file;
 #[cfg(test)]
 mod tests;
@@ -27,12 +27,11 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
-
-use crate::base::io_error::ignore_not_found;
+use skep_base::io_error::ignore_not_found;
 
 pub use self::crypto::LogKey;
 pub use self::key::{KeyError, load_or_create_key};
-pub use self::recover::{Recovered, TornTail};
+pub use self::recover::Recovered;
 pub use self::wal::Wal;
 
 /// A failed file operation.
@@ -46,7 +45,7 @@ pub struct FileError {
 }
 
 impl FileError {
-    pub(crate) fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
+    pub fn new(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self { operation, path: path.to_owned(), source }
     }
 
@@ -57,7 +56,7 @@ impl FileError {
     }
 }
 
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
@@ -98,7 +97,7 @@ pub trait Disk: fmt::Debug {
 pub struct HostDisk;
 
 /// Makes the renames, new names and removals in a directory durable.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 

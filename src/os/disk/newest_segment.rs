@@ -13,12 +13,12 @@ const FILE_NAME: &str = "newest-segment";
 
 /// The log in `dir` has had a durable segment with this number.
 #[must_use]
-pub(crate) fn read(dir: &Path) -> u64 {
+pub fn read(dir: &Path) -> u64 {
     let text = fs::read_to_string(dir.join(FILE_NAME)).unwrap_or_default();
     text.trim().parse().unwrap_or(0)
 }
 
-pub(crate) fn write(dir: &Path, sequence: u64) -> Result<(), FileError> {
+pub fn write(dir: &Path, sequence: u64) -> Result<(), FileError> {
     let path = dir.join(FILE_NAME);
     fs::write(&path, format!("{sequence}\n")).map_err(|err| FileError::new("write", &path, err))
 }

@@ -8,13 +8,14 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use skep_base::encoding::wire::{Entry, HardState, LogRecord};
+
 use super::crypto::LogKey;
 use super::replay::{LogPosition, Replay};
 use super::segment::{self, Corruption, Frames, Header, PreviousSegment};
 use super::snapshot::{self, Snapshot};
 use super::wal::{ClosedSegment, SEGMENT_BYTES_MAX, Wal, WalError, WalStats};
 use super::{Disk, FileError, HostDisk};
-use crate::model::encoding::wire::{Entry, HardState, LogRecord};
 
 /// The result of log recovery.
 #[derive(Debug, Default)]

@@ -4,7 +4,7 @@
 //! decrease; nothing at or below `floor` is overwritten, except that the oldest segment on disk may
 //! overwrite entries of a removed segment (a snapshot covers them).
 
-use crate::model::encoding::wire::{Entry, HardState, LogRecord};
+use skep_base::encoding::wire::{Entry, HardState, LogRecord};
 
 /// An entry's index and term.
 pub(super) type LogPosition = (u64, u64);

@@ -27,7 +27,7 @@ impl Secret {
 
     /// Generates a random secret.
     #[must_use]
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         Self::new(crypto::random())
     }
 
@@ -39,11 +39,11 @@ impl Secret {
 
     /// Encrypts `plaintext` for one `purpose`, with `aad` as associated data.
     #[must_use]
-    pub(crate) fn seal(&self, purpose: &'static [u8], aad: &[u8], plaintext: &[u8]) -> Sealed {
+    pub fn seal(&self, purpose: &'static [u8], aad: &[u8], plaintext: &[u8]) -> Sealed {
         self.seal_with(crypto::random(), purpose, aad, plaintext)
     }
 
-    pub(crate) fn seal_with(
+    pub fn seal_with(
         &self,
         salt: [u8; SALT_BYTES],
         purpose: &'static [u8],

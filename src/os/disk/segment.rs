@@ -12,10 +12,11 @@
 
 use std::ops::Range;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{LogRecord, RECORD_BYTES_MAX};
+
 use super::crypto::{FileKey, LogKey, SALT_BYTES, TAG_BYTES, Tag};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{LogRecord, RECORD_BYTES_MAX};
 
 /// Bytes of a segment's header.
 pub(super) const HEADER_BYTES: usize = 128;

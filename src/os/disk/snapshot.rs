@@ -8,14 +8,14 @@
 
 use std::path::Path;
 
+use skep_base::encoding::FEATURE_LEVEL;
+pub(crate) use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
+
 use super::crypto::{self, LogKey, SALT_BYTES, TAG_BYTES};
 use super::segment::{Corruption, FORMAT, array_at, u32_at, u64_at};
 use super::{Disk, FileError};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::cluster::FEATURE_LEVEL;
-
-pub(crate) use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
+use crate::failpoint;
+use crate::failpoint::Point;
 
 /// Snapshots that are kept: the newest and the one before it.
 pub(super) const SNAPSHOTS_RETAINED: usize = 2;

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
+use skep_base::error_chain;
+use skep_base::io_error::{if_exists, ignore_not_found};
 
 use super::FileError;
-use crate::base::error_chain;
-use crate::base::io_error::{if_exists, ignore_not_found};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
+use crate::failpoint;
+use crate::failpoint::Point;
 
 /// The largest payload of a state file.
 pub(crate) const STATE_FILE_BYTES_MAX: usize = 4 << 20;
@@ -53,7 +53,7 @@ impl StateFileError {
 
     /// Whether the file is corrupt, as opposed to inaccessible or from a newer release.
     #[must_use]
-    pub(crate) const fn is_damage(&self) -> bool {
+    pub const fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. })
     }
 }
@@ -84,7 +84,7 @@ where
 
 /// Writes a state file without fsync, for data that may be lost. Readers never get a partial value,
 /// but a power failure may leave the old file or none.
-pub(crate) fn write_unsynced<T>(
+pub fn write_unsynced<T>(
     path: &Path,
     kind: Kind,
     version: u16,
@@ -189,7 +189,7 @@ pub fn remove(path: &Path) -> Result<(), StateFileError> {
 }
 
 /// Atomically and durably replaces a file in an external format, such as runc's or an image's.
-pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), StateFileError> {
+pub fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), StateFileError> {
     Ok(replace(path, bytes, Durable::Yes)?)
 }
 

@@ -6,13 +6,13 @@
 use std::path::Path;
 
 use expect_test::{ExpectFile, expect_file};
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Entry, HardState, Kind, LogRecord, RECORD_BYTES_MAX};
+use skep_base::id::NodeId;
 
 use super::crypto::LogKey;
 use super::segment::{self, Frames, Header, PreviousSegment};
 use super::{snapshot, state_file};
-use crate::base::id::NodeId;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Entry, HardState, Kind, LogRecord, RECORD_BYTES_MAX};
 
 const KEY: LogKey = LogKey::new([0x11; 32]);
 const SALT: [u8; 32] = [0x22; 32];

@@ -10,14 +10,15 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_base::encoding::wire::{LogRecord, WireError};
+
 use super::crypto::{self, FileKey, LogKey, Tag};
 use super::replay::{LogPosition, LogState};
 use super::segment::{self, Corruption, FRAME_BYTES_MAX, Header, PreviousSegment};
 use super::snapshot::{self, SNAPSHOT_BYTES_MAX, SNAPSHOTS_RETAINED};
 use super::{Disk, FileError, HostDisk};
-use crate::host::os::failpoint;
-use crate::host::os::failpoint::Point;
-use crate::model::encoding::wire::{LogRecord, WireError};
+use crate::failpoint;
+use crate::failpoint::Point;
 
 /// Size at which a new segment is started.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 4 << 20;
@@ -253,7 +254,7 @@ impl<D: Disk> Wal<D> {
 
     /// Lets ordinary appends continue for a while on a full disk. Each of two managers needs that,
     /// because the other cannot commit without it.
-    pub(crate) fn set_headroom(&mut self, is_needed: bool) -> Result<(), FileError> {
+    pub fn set_headroom(&mut self, is_needed: bool) -> Result<(), FileError> {
         self.headroom = if is_needed { HEADROOM_BYTES } else { 0 };
         self.restore_reserve()
     }
@@ -350,13 +351,13 @@ impl<D: Disk> Wal<D> {
 
     /// The newest segment's sequence number, or 0 if there is none.
     #[must_use]
-    pub(crate) const fn sequence(&self) -> u64 {
+    pub const fn sequence(&self) -> u64 {
         self.sequence
     }
 
     /// Records with the next append that entries after the last one may be lost, and returns its
     /// index. See [`Recovered::truncated_after`](super::Recovered::truncated_after).
-    pub(crate) fn mark_truncated(&mut self) -> u64 {
+    pub fn mark_truncated(&mut self) -> u64 {
         let index = self.tail.last.0;
         self.pending.push(LogRecord::Truncated { index });
         self.tail.truncated_after = Some(index);

@@ -28,10 +28,9 @@ use async_io::{Async, Timer};
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
 use smol::io::{AsyncRead, AsyncWrite};
-
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
 
 /// Maximum events per system call. The next call returns the rest.
 const EVENTS_MAX: usize = 64;
@@ -51,7 +50,7 @@ thread_local! {
 
 /// Runs `future` on this thread. The thread polls its sockets and timers only when `future` returns
 /// `Pending`, so an executor inside it should yield after each task.
-pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     let reactor = match Reactor::new() {
         Ok(reactor) => Arc::new(reactor),
@@ -78,7 +77,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 /// Completes at the deadline, or up to a millisecond later. Inside [`block_on`], setting and
 /// cancelling it takes no system call.
-pub(crate) async fn sleep_until(deadline: Instant) {
+pub async fn sleep_until(deadline: Instant) {
     let mut registration: Option<TimerRegistration> = None;
     let mut fallback = Timer::at(deadline);
     poll_fn(|cx| {
@@ -97,7 +96,7 @@ pub(crate) async fn sleep_until(deadline: Instant) {
 }
 
 /// Completes after `span`, or never if the deadline overflows.
-pub(crate) async fn sleep(span: Duration) {
+pub async fn sleep(span: Duration) {
     match Instant::now().checked_add(span) {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,
@@ -211,26 +210,23 @@ impl Drop for TimerRegistration {
 
 /// A socket whose reads wait in the reactor of the calling thread. One task reads at a time.
 #[derive(Debug)]
-pub(crate) struct Socket<T: AsFd> {
+pub struct Socket<T: AsFd> {
     inner: Async<T>,
     /// The reactor that the last read waited in, and the socket's key there.
     registration: Mutex<Option<(Arc<Reactor>, u64)>>,
 }
 
 impl<T: AsFd> Socket<T> {
-    pub(crate) fn new(inner: Async<T>) -> Self {
+    pub fn new(inner: Async<T>) -> Self {
         Self { inner, registration: Mutex::default() }
     }
 
-    pub(crate) fn get_ref(&self) -> &T {
+    pub fn get_ref(&self) -> &T {
         self.inner.get_ref()
     }
 
     /// Calls `read` until it does not fail with `WouldBlock`. Cancel-safe.
-    pub(crate) async fn read_with<R>(
-        &self,
-        mut read: impl FnMut(&T) -> io::Result<R>,
-    ) -> io::Result<R> {
+    pub async fn read_with<R>(&self, mut read: impl FnMut(&T) -> io::Result<R>) -> io::Result<R> {
         poll_fn(|cx| self.poll_read_with(cx, &mut read)).await
     }
 

@@ -11,15 +11,15 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::sys::epoll::EpollFlags;
+use skep_model::protocol::control::parts::{Reassembler, ReassemblyError};
+use skep_model::protocol::control::{Identity, Message, RefusalReason, Refused, Welcome};
+use skep_model::protocol::route::RouteTable;
+use skep_os::seqpacket::{Channel, ControlError, Deadline, accept_at};
 
 pub(super) use self::takeover::Inherited;
-use crate::host::os::seqpacket::{Channel, ControlError, Deadline, accept_at};
-use crate::model::protocol::control::parts::{Reassembler, ReassemblyError};
-use crate::model::protocol::control::{Identity, Message, RefusalReason, Refused, Welcome};
-use crate::model::protocol::route::RouteTable;
-use crate::proxy::context::Context;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, Slab};
+use crate::context::Context;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, Slab};
 
 /// Enough for the daemon, its restarted instance and inspection tools.
 const CONNECTIONS_MAX: usize = 8;

@@ -9,16 +9,17 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
-use super::{Command, Control};
-use crate::base::collections::BTreeMap;
-use crate::host::os::seqpacket::{Channel, ControlError, Deadline};
-use crate::model::protocol::control::parts::{Reassembler, changes};
-use crate::model::protocol::control::{
+use skep_base::collections::BTreeMap;
+use skep_model::protocol::control::parts::{Reassembler, changes};
+use skep_model::protocol::control::{
     HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, SocketHandover,
 };
-use crate::model::protocol::route::{ListenKey, OverlayRoute, RouteTable};
-use crate::proxy::context::Context;
-use crate::proxy::slab::Key;
+use skep_model::protocol::route::{ListenKey, OverlayRoute, RouteTable};
+use skep_os::seqpacket::{Channel, ControlError, Deadline};
+
+use super::{Command, Control};
+use crate::context::Context;
+use crate::slab::Key;
 
 /// How long the old proxy blocks while the new one reads its state.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);

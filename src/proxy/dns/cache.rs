@@ -5,9 +5,10 @@
 
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+
 use super::message;
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
 
 const ENTRIES_MAX: usize = 256;
 

@@ -7,9 +7,9 @@ use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
 
 use super::{Client, Dns};
-use crate::proxy::context::Context;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, QueueNode, Queued};
+use crate::context::Context;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, QueueNode, Queued};
 
 /// Maximum connections in total and per task. Further ones are closed at once.
 pub(super) const CONNECTIONS_MAX: usize = 64;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use super::message::{self, Answer, Parsed};
 
 /// Treats the bytes as a task's query, and as an upstream server's response.
-pub(crate) fn dns(packet: &[u8]) {
+pub fn dns(packet: &[u8]) {
     if let Parsed::Query(query) = message::parse(packet) {
         black_box(message::parse_reverse_name(&query.name));
         let addresses = Answer::Addresses(vec![Ipv4Addr::LOCALHOST; 40]);

@@ -12,8 +12,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, connect, setsockopt, socket, sockopt,
 };
-
-use crate::host::net::RESOLVER_MARK;
+use skep_host::net::RESOLVER_MARK;
 
 /// Starts a connection from the namespace that is pinned at `netns`.
 pub(super) fn dial(netns: &Path, server: SocketAddr, uses_tcp: bool) -> nix::Result<OwnedFd> {

@@ -20,15 +20,16 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
+use skep_base::collections::BTreeMap;
+
 use self::cache::{Cache, QueryKey};
 use self::connections::Connection;
 use self::message::{Answer, Parsed, Query};
 use self::names::Names;
 use self::servers::Servers;
 use self::upstream::UpstreamQuery;
-use crate::base::collections::BTreeMap;
-use crate::proxy::context::Context;
-use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
+use crate::context::Context;
+use crate::slab::{Key, Slab, TimerQueue, earliest};
 
 pub(super) const PORT: u16 = 53;
 

@@ -2,14 +2,15 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, TaskId};
-use crate::model::protocol::route::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, TaskId};
+use skep_model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,
     RouteTable, caller_name,
 };
-use crate::proxy::routing::Routes;
+
+use super::message::{A, ANY, Answer, PTR, parse_reverse_name};
+use crate::routing::Routes;
 
 /// Name lookup for one version of the routes.
 #[derive(Debug, Default)]
@@ -125,8 +126,9 @@ fn reverse_names(table: &RouteTable) -> BTreeMap<Ipv4Addr, String> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+
     use super::*;
-    use crate::base::id::TaskId;
 
     const FRONT: u128 = 1;
     const BACK: u128 = 2;
@@ -149,7 +151,7 @@ mod tests {
             name: name.to_owned(),
             addresses: hosts.iter().map(|host| ip(network, *host)).collect(),
         };
-        let remote_node = Some(crate::base::id::NodeId::new(7));
+        let remote_node = Some(skep_base::id::NodeId::new(7));
         for route in [
             task(FRONT, 10, None),
             task(BACK, 10, None),

@@ -5,9 +5,10 @@ use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use skep_base::collections::BTreeMap;
+use skep_host::net::NAMESERVERS_DEFAULT;
+
 use super::PORT;
-use crate::base::collections::BTreeMap;
-use crate::host::net::NAMESERVERS_DEFAULT;
 
 /// Maximum servers used from `resolv.conf`, as in the C library.
 const SERVERS_MAX: usize = 3;

@@ -6,15 +6,15 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::epoll::{EpollEvent, EpollTimeout};
 use nix::sys::socket::{MsgFlags, recv, send};
+use skep_base::id::{NetworkId, TaskId};
+use skep_model::protocol::route::{DNS_SERVERS_PREFIX, OverlayRoute, RouteTable};
 
 use super::connections::{CONNECTIONS_MAX, CONNECTIONS_PER_TASK_MAX, LENGTH_BYTES, READS_MAX};
 use super::upstream::QUERIES_PER_TASK_MAX;
 use super::*;
-use crate::base::id::{NetworkId, TaskId};
-use crate::model::protocol::route::{DNS_SERVERS_PREFIX, OverlayRoute, RouteTable};
-use crate::proxy::context::Limits;
-use crate::proxy::net::socket;
-use crate::proxy::poller::Tag;
+use crate::context::Limits;
+use crate::net::socket;
+use crate::poller::Tag;
 
 /// The addresses of two tasks.
 const TASKS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2)];

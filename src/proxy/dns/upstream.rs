@@ -12,16 +12,16 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
+use skep_os::entropy;
 
 use super::cache::QueryKey;
 use super::connections::{LENGTH_BYTES, first_message};
 use super::message::{self, Parsed, Query};
 use super::{Client, Dns, isolated, names};
-use crate::host::os::entropy;
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, QueueNode, Queued};
+use crate::context::Context;
+use crate::net::socket;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, QueueNode, Queued};
 
 /// Maximum in-flight queries in total and per task. Further ones fail at once.
 const QUERIES_MAX: usize = 256;

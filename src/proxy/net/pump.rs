@@ -392,7 +392,7 @@ mod tests {
     use nix::sys::socket::{Shutdown, shutdown};
 
     use super::*;
-    use crate::proxy::net::socket;
+    use crate::net::socket;
 
     fn unsent(socket: &TcpStream) -> libc::c_int {
         const SIOCOUTQNSD: libc::Ioctl = 0x894B;

@@ -14,12 +14,12 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, accept4, bind, connect,
     getpeername, getsockname, getsockopt, listen, setsockopt, socket, socketpair, sockopt,
 };
+use skep_logic::allocator::DYNAMIC_PORTS;
+use skep_model::protocol::control::PortFault;
+use skep_model::protocol::route::ListenKey;
+use skep_model::service::Protocol;
 
 use super::liveness::Keepalive;
-use crate::logic::allocator::DYNAMIC_PORTS;
-use crate::model::protocol::control::PortFault;
-use crate::model::protocol::route::ListenKey;
-use crate::model::service::Protocol;
 
 pub(super) const FLAGS: SockFlag = SockFlag::SOCK_NONBLOCK.union(SockFlag::SOCK_CLOEXEC);
 

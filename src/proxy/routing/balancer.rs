@@ -11,8 +11,8 @@
 
 use std::net::SocketAddr;
 
-use crate::base::id::{NodeId, TaskId};
-use crate::model::protocol::route::Backend;
+use skep_base::id::{NodeId, TaskId};
+use skep_model::protocol::route::Backend;
 
 /// Backoff after a failed dial; doubles up to the maximum.
 const BACKOFF_US_MIN: u64 = 250_000;

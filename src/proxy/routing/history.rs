@@ -4,10 +4,11 @@
 //! A replica is no replacement. If a switch fails, a node still reaches its own replicas, and its
 //! connections to the others must continue afterwards.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::model::protocol::route::{OverlayKey, OverlayRoute, RouteTable};
-use crate::proxy::net::liveness::OUTAGE_US_MAX;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_model::protocol::route::{OverlayKey, OverlayRoute, RouteTable};
+
+use crate::net::liveness::OUTAGE_US_MAX;
 
 /// How long a task is remembered after it has left the routes.
 const RETENTION_US: u64 = 2 * OUTAGE_US_MAX;
@@ -107,10 +108,11 @@ fn tasks(table: &RouteTable) -> BTreeSet<TaskId> {
 mod tests {
     use std::net::{Ipv4Addr, SocketAddr};
 
+    use skep_base::id::{NetworkId, NodeId};
+    use skep_model::protocol::route::Backend;
+
     use super::*;
-    use crate::base::id::{NetworkId, NodeId};
-    use crate::model::protocol::route::Backend;
-    use crate::proxy::routing::{Routes, Target};
+    use crate::routing::{Routes, Target};
 
     const NETWORK: NetworkId = NetworkId::new(1);
     const VIP: u8 = 99;

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, TaskId};
-use crate::model::protocol::route::{OverlayRoute, RouteTable};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, TaskId};
+use skep_model::protocol::route::{OverlayRoute, RouteTable};
 
 #[derive(Debug, Default)]
 pub(crate) struct LocalTasks {

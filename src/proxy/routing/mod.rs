@@ -24,16 +24,17 @@ mod ports;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_model::protocol::route::{Backend, OverlayKey, OverlayRoute, RouteTable, Source};
+use skep_model::service::Protocol;
+
 use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
 use self::history::History;
 use self::local_tasks::LocalTasks;
 use self::ports::{Counters, Port, Ports};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::model::protocol::route::{Backend, OverlayKey, OverlayRoute, RouteTable, Source};
-use crate::model::service::Protocol;
-use crate::proxy::slab::Key;
+use crate::slab::Key;
 
 /// What a client connects to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,16 +4,16 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_model::protocol::control::{PortError, PortFault, RouteStats};
+use skep_model::protocol::route::{ListenKey, RouteTable, Source};
+use skep_model::service::{Protocol, PublishMode};
 
 use super::balancer::{Balancer, Picked};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::model::protocol::control::{PortError, PortFault, RouteStats};
-use crate::model::protocol::route::{ListenKey, RouteTable, Source};
-use crate::model::service::{Protocol, PublishMode};
-use crate::proxy::net::socket;
-use crate::proxy::poller::{Poller, Tag};
-use crate::proxy::slab::{Key, Slab};
+use crate::net::socket;
+use crate::poller::{Poller, Tag};
+use crate::slab::{Key, Slab};
 
 /// Clients accepted before yielding to other events.
 const ACCEPT_BATCH_MAX: usize = 64;

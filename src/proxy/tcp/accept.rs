@@ -12,11 +12,11 @@ use nix::errno::Errno;
 use super::flow::Flow;
 use super::held_syns::Endpoints;
 use super::{Tcp, quota};
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::routing::{Picked, Target};
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::{IncomingStream, Tunnels};
+use crate::context::Context;
+use crate::net::socket;
+use crate::routing::{Picked, Target};
+use crate::slab::Key;
+use crate::tunnel::{IncomingStream, Tunnels};
 
 impl Tcp {
     /// Accepts the pending clients of a published port, and dials a task for each.

@@ -14,20 +14,20 @@ use std::os::fd::{AsFd, AsRawFd};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{MsgFlags, send};
+use skep_base::id::NodeId;
+use skep_model::protocol::route::Source;
+use skep_model::protocol::tunnel::{Open, StreamTarget};
+use skep_model::service::Protocol;
 
 use super::flow::{Dial, Flow, Phase, interest};
 use super::held_syns::Endpoints;
 use super::{IncomingDatagrams, Tcp, proxy_protocol};
-use crate::base::id::NodeId;
-use crate::model::protocol::route::Source;
-use crate::model::protocol::tunnel::{Open, StreamTarget};
-use crate::model::service::Protocol;
-use crate::proxy::context::{Context, is_resource_shortage};
-use crate::proxy::net::socket;
-use crate::proxy::poller::{FAILED, Tag};
-use crate::proxy::routing::{Picked, Routes, Target};
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::Tunnels;
+use crate::context::{Context, is_resource_shortage};
+use crate::net::socket;
+use crate::poller::{FAILED, Tag};
+use crate::routing::{Picked, Routes, Target};
+use crate::slab::Key;
+use crate::tunnel::Tunnels;
 
 /// Delay before a hedged dial to the next task.
 pub(super) const HEDGE_DELAY_US: u64 = 250_000;

@@ -6,10 +6,10 @@ use std::os::fd::{AsFd, OwnedFd};
 use nix::sys::epoll::EpollFlags;
 
 use super::held_syns::Endpoints;
-use crate::proxy::net::pump::Pump;
-use crate::proxy::net::socket;
-use crate::proxy::routing::{BackendSlot, Routes, Target};
-use crate::proxy::slab::{Key, QueueNode, Queued};
+use crate::net::pump::Pump;
+use crate::net::socket;
+use crate::routing::{BackendSlot, Routes, Target};
+use crate::slab::{Key, QueueNode, Queued};
 
 /// One connection from a client to a task.
 #[derive(Debug)]

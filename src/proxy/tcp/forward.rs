@@ -11,12 +11,12 @@ use nix::sys::socket::{Shutdown, shutdown};
 
 use super::Tcp;
 use super::flow::{Flow, Phase, Side, interest};
-use crate::proxy::context::Context;
-use crate::proxy::net::pump::{BufferPool, Step};
-use crate::proxy::net::socket;
-use crate::proxy::poller::Tag;
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::Tunnels;
+use crate::context::Context;
+use crate::net::pump::{BufferPool, Step};
+use crate::net::socket;
+use crate::poller::Tag;
+use crate::slab::Key;
+use crate::tunnel::Tunnels;
 
 /// Interval and maximum number of polls for whether the surviving side of a failed flow has
 /// received the remaining data.

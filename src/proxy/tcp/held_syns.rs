@@ -8,9 +8,10 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use crate::base::collections::BTreeMap;
-use crate::proxy::net::injector::Injector;
-use crate::proxy::slab::Key;
+use skep_base::collections::BTreeMap;
+
+use crate::net::injector::Injector;
+use crate::slab::Key;
 
 /// Maximum held SYNs per source address. The total is limited to 1/`TOTAL_DIVISOR` of the flow
 /// limit. Excess SYNs are dropped and retransmitted, so a task that keeps abandoning connections

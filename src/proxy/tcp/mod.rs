@@ -27,21 +27,20 @@ use std::net::SocketAddrV4;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
-
-use crate::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 pub(super) use self::flow::Side;
 use self::flow::{Flow, Phase};
 use self::held_syns::HeldSyns;
 use self::quota::TaskQuotas;
 use self::replaced::Probes;
-use crate::proxy::context::Context;
-use crate::proxy::net::liveness::Keepalive;
-use crate::proxy::net::pump::BufferPool;
-use crate::proxy::poller::FAILED;
-use crate::proxy::routing::Target;
-use crate::proxy::slab::{Key, Slab, TimerQueue};
-use crate::proxy::tunnel::{StreamEvent, StreamStatus, Tunnels};
+use crate::context::Context;
+use crate::net::liveness::Keepalive;
+use crate::net::pump::BufferPool;
+use crate::poller::FAILED;
+use crate::routing::Target;
+use crate::slab::{Key, Slab, TimerQueue};
+use crate::tunnel::{StreamEvent, StreamStatus, Tunnels};
 
 /// All flows and their timers. A flow is in at most one timer queue.
 #[derive(Debug, Default)]

@@ -3,8 +3,9 @@
 
 use std::net::Ipv4Addr;
 
-use crate::base::collections::BTreeMap;
-use crate::proxy::context::Context;
+use skep_base::collections::BTreeMap;
+
+use crate::context::Context;
 
 /// One task may use 1/`SHARE_DIVISOR` of the flow limit, including flows with a held SYN.
 const SHARE_DIVISOR: usize = 4;

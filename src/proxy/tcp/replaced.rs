@@ -6,16 +6,17 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+
 use super::Tcp;
 use super::dial::open_request;
 use super::flow::Phase;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::routing::{Picked, Target};
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::Tunnels;
+use crate::context::Context;
+use crate::net::socket;
+use crate::routing::{Picked, Target};
+use crate::slab::Key;
+use crate::tunnel::Tunnels;
 
 /// Interval and timeout of the probes.
 const PROBE_INTERVAL_US: u64 = 1_000_000;

@@ -7,15 +7,15 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::epoll::EpollEvent;
 use nix::sys::socket::{Backlog, MsgFlags, listen, send, setsockopt, sockopt};
+use skep_base::id::{NetworkId, TaskId};
+use skep_model::protocol::route::{Backend, OverlayRoute, RouteTable};
 
 use super::dial::HEDGE_DELAY_US;
 use super::*;
-use crate::base::id::{NetworkId, TaskId};
-use crate::model::protocol::route::{Backend, OverlayRoute, RouteTable};
-use crate::proxy::context::Limits;
-use crate::proxy::net::pump::COPY_BYTES;
-use crate::proxy::net::socket;
-use crate::proxy::routing::BackendSlot;
+use crate::context::Limits;
+use crate::net::pump::COPY_BYTES;
+use crate::net::socket;
+use crate::routing::BackendSlot;
 
 /// A target that is not in the routes.
 const UNKNOWN_PORT: Target = Target::Port(Key { index: 0, generation: 0 });

@@ -12,17 +12,17 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
 use nix::sys::uio::readv;
+use skep_base::id::{NodeId, TaskId};
+use skep_model::protocol::tunnel::{
+    ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, Open, StreamTarget, data_header,
+};
+use skep_model::service::Protocol;
 
 use super::paths::Path;
 use super::tls::{RECORD_OVERHEAD, Tls};
-use crate::base::id::{NodeId, TaskId};
-use crate::model::protocol::tunnel::{
-    ControlFrame, DATA_BYTES, Decoder, HEADER_BYTES, Open, StreamTarget, data_header,
-};
-use crate::model::service::Protocol;
-use crate::proxy::net::pump::{Pump, Step};
-use crate::proxy::net::socket;
-use crate::proxy::slab::{Key, QueueNode, Queued};
+use crate::net::pump::{Pump, Step};
+use crate::net::socket;
+use crate::slab::{Key, QueueNode, Queued};
 
 /// Maximum plaintext size of a TLS record.
 const RECORD_BYTES: usize = HEADER_BYTES + DATA_BYTES;

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_host::peers::{Clocks, Endpoint};
+use skep_host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
+use skep_model::protocol::control::Identity;
+use skep_model::protocol::peer::Caller;
+use skep_model::security::validity::{ExpiryStatus, TimeSources, check_expiry};
+use skep_os::clock;
 
 use super::tls::Tls;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::host::os::clock;
-use crate::host::peers::{Clocks, Endpoint};
-use crate::host::pki::{Credentials, NodeKey, PkiError, Root, Trust};
-use crate::model::protocol::control::Identity;
-use crate::model::protocol::peer::Caller;
-use crate::model::security::validity::{ExpiryStatus, TimeSources, check_expiry};
 
 /// The parsed form of an [`Identity`].
 #[derive(Debug)]

@@ -5,8 +5,9 @@
 
 use std::net::IpAddr;
 
+use skep_base::collections::BTreeMap;
+
 use super::pool::OUTGOING_MAX;
-use crate::base::collections::BTreeMap;
 
 /// The number of busy tunnels to a node at which the proxy starts to count streams per client.
 /// Below it, the proxy saves the system call that looks up the client's address.

@@ -6,14 +6,14 @@
 //! the rest of its read budget.
 
 use nix::sys::epoll::EpollFlags;
+use skep_model::protocol::tunnel::{ControlFrame, RefusalReason};
 
 use super::connection::State;
 use super::stream::StreamStatus;
 use super::{IDLE_TIMEOUT_US, READS_MAX, Tunnels};
-use crate::model::protocol::tunnel::{ControlFrame, RefusalReason};
-use crate::proxy::context::Context;
-use crate::proxy::poller::FAILED;
-use crate::proxy::slab::Key;
+use crate::context::Context;
+use crate::poller::FAILED;
+use crate::slab::Key;
 
 impl Tunnels {
     /// Handles an event on a tunnel's socket.

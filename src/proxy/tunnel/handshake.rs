@@ -9,16 +9,16 @@ use std::sync::Arc;
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{MsgFlags, recv};
+use skep_model::protocol::relay::{DIAL_BACK_PREFIX, REQUEST_PREFIX};
 
 use super::connection::{State, Tunnel};
 use super::tls::Tls;
 use super::{Tunnels, relay};
-use crate::model::protocol::relay::{DIAL_BACK_PREFIX, REQUEST_PREFIX};
-use crate::proxy::context::Context;
-use crate::proxy::net::liveness::Keepalive;
-use crate::proxy::net::socket;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, Slab, TimerQueue, earliest};
+use crate::context::Context;
+use crate::net::liveness::Keepalive;
+use crate::net::socket;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, Slab, TimerQueue, earliest};
 
 /// Timeout for the TCP and TLS handshakes together.
 const HANDSHAKE_TIMEOUT_US: u64 = 3_000_000;

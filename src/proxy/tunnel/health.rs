@@ -17,14 +17,15 @@
 
 use std::os::fd::AsFd;
 
+use skep_base::id::{NodeId, TaskId};
+use skep_model::protocol::tunnel::ControlFrame;
+
 use super::connection::{State, Tunnel};
 use super::pool::OUTGOING_MAX;
 use super::{Peer, Tunnels};
-use crate::base::id::{NodeId, TaskId};
-use crate::model::protocol::tunnel::ControlFrame;
-use crate::proxy::context::Context;
-use crate::proxy::net::{liveness, socket};
-use crate::proxy::slab::Key;
+use crate::context::Context;
+use crate::net::{liveness, socket};
+use crate::slab::Key;
 
 /// Interval of the health check. It pings a node that has sent nothing for this long.
 pub(super) const HEALTH_INTERVAL_US: u64 = 2_000_000;

@@ -17,14 +17,15 @@
 
 use std::net::SocketAddr;
 
+use skep_base::id::NodeId;
+use skep_model::protocol::route::Source;
+use skep_model::protocol::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
+
 use super::Tunnels;
 use super::stream::{IncomingStream, Stream, StreamEvent};
-use crate::base::id::NodeId;
-use crate::model::protocol::route::Source;
-use crate::model::protocol::tunnel::{ControlFrame, Open, RefusalReason, StreamTarget};
-use crate::proxy::context::Context;
-use crate::proxy::routing::{Picked, Routes, Target};
-use crate::proxy::slab::Key;
+use crate::context::Context;
+use crate::routing::{Picked, Routes, Target};
+use crate::slab::Key;
 
 /// Interval for verifying a peer's certificate again, since a tunnel may outlive the certificate or
 /// its root certificate.
@@ -126,9 +127,10 @@ fn may_claim(routes: &Routes, node: NodeId, target: Target, client: SocketAddr) 
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::{NetworkId, TaskId};
+    use skep_model::protocol::route::{OverlayRoute, RouteTable};
+
     use super::*;
-    use crate::base::id::{NetworkId, TaskId};
-    use crate::model::protocol::route::{OverlayRoute, RouteTable};
 
     #[test]
     fn a_node_may_claim_only_its_own_tasks_on_the_network() {

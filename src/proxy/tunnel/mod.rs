@@ -1,5 +1,5 @@
 //! Tunnels between the proxies of two nodes. A proxy forwards a connection for a remote task to the
-//! proxy of that task's node, over mutual TLS 1.3 on port 7947. [`crate::model::protocol::tunnel`]
+//! proxy of that task's node, over mutual TLS 1.3 on port 7947. [`skep_model::protocol::tunnel`]
 //! defines the protocol.
 //!
 //! A *tunnel* is one TLS connection. A *stream* is one client's connection inside a tunnel. A
@@ -43,6 +43,12 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, NodeId};
+use skep_model::protocol::control::{Identity, PEERS_MAX, PeerStats};
+use skep_model::protocol::route::{OverlayRoute, RouteTable};
+use skep_model::protocol::tunnel::PORT;
+
 use self::connection::{Buffers, State, Tunnel};
 use self::credentials::TunnelCredentials;
 use self::fairness::ClientShares;
@@ -53,15 +59,10 @@ use self::pool::QueuedRequest;
 use self::relay::Relay;
 use self::stream::Stream;
 pub(super) use self::stream::{IncomingStream, StreamEvent, StreamStatus};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId};
-use crate::model::protocol::control::{Identity, PEERS_MAX, PeerStats};
-use crate::model::protocol::route::{OverlayRoute, RouteTable};
-use crate::model::protocol::tunnel::PORT;
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::poller::Tag;
-use crate::proxy::slab::{Key, Slab, TimerQueue};
+use crate::context::Context;
+use crate::net::socket;
+use crate::poller::Tag;
+use crate::slab::{Key, Slab, TimerQueue};
 
 /// Idle timeout of a tunnel. The last tunnel to a peer stays open.
 const IDLE_TIMEOUT_US: u64 = 60_000_000;

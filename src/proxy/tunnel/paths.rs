@@ -10,18 +10,18 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use nix::sys::epoll::EpollFlags;
+use skep_base::id::NodeId;
+use skep_model::protocol::relay::Service;
+use skep_model::protocol::route::{RelayRole, RelayRoute};
+use skep_model::protocol::tunnel::PORT;
 
 use super::Tunnels;
 use super::connection::{State, Tunnel};
 use super::relay::{self, RelayEvent};
 use super::tls::Tls;
-use crate::base::id::NodeId;
-use crate::model::protocol::relay::Service;
-use crate::model::protocol::route::{RelayRole, RelayRoute};
-use crate::model::protocol::tunnel::PORT;
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::slab::Key;
+use crate::context::Context;
+use crate::net::socket;
+use crate::slab::Key;
 
 /// Maximum concurrent connection attempts on the chosen path. Each takes up to seven round trips.
 const ATTEMPTS_MAX: usize = 32;
@@ -266,8 +266,9 @@ impl Tunnels {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::protocol::route::OutboundOnlyPeer;
+
     use super::*;
-    use crate::model::protocol::route::OutboundOnlyPeer;
 
     const RELAY: NodeId = NodeId::new(1);
     const PEER: NodeId = NodeId::new(2);

@@ -19,17 +19,18 @@ use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
+use skep_base::id::NodeId;
+use skep_model::protocol::tunnel::{ControlFrame, Open};
+
 use super::connection::{State, Tunnel};
 use super::health::HEALTH_INTERVAL_US;
 use super::paths::Path;
 use super::stream::StreamStatus;
 use super::tls::Tls;
 use super::{IDLE_TIMEOUT_US, Peer, Tunnels};
-use crate::base::id::NodeId;
-use crate::model::protocol::tunnel::{ControlFrame, Open};
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::slab::{Key, earliest};
+use crate::context::Context;
+use crate::net::socket;
+use crate::slab::{Key, earliest};
 
 /// Maximum concurrent connection attempts per node, apart from those that replace stalled ones.
 const CONNECTING_MAX: usize = 16;

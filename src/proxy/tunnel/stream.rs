@@ -8,15 +8,16 @@
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 
+use skep_base::id::NodeId;
+use skep_model::protocol::tunnel::{ControlFrame, Open, RefusalReason};
+
 use super::connection::{State, Tunnel};
 use super::pool::QueuedRequest;
 use super::{READS_MAX, Tunnels, fairness};
-use crate::base::id::NodeId;
-use crate::model::protocol::tunnel::{ControlFrame, Open, RefusalReason};
-use crate::proxy::context::Context;
-use crate::proxy::net::pump::{Pump, Step};
-use crate::proxy::routing::{Picked, Target};
-use crate::proxy::slab::Key;
+use crate::context::Context;
+use crate::net::pump::{Pump, Step};
+use crate::routing::{Picked, Target};
+use crate::slab::Key;
 
 /// The capacity that the event queue shrinks to when it is empty. The queue can grow large, because
 /// the loss of a node queues an event per stream.

@@ -10,9 +10,8 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::UnbufferedServerConnection;
 use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
 use rustls::{ClientConfig, ServerConfig};
-
-use crate::base::id::NodeId;
-use crate::model::protocol::tunnel::FrameError;
+use skep_base::id::NodeId;
+use skep_model::protocol::tunnel::FrameError;
 
 /// Maximum overhead per record: header, content type, tag and a preceding key update.
 pub(super) const RECORD_OVERHEAD: usize = 128;

@@ -18,11 +18,11 @@ use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use super::Udp;
 use super::listener::Origin;
 use super::session::{Endpoints, Session, Transport};
-use crate::proxy::context::Context;
-use crate::proxy::routing::{BackendSlot, Target};
-use crate::proxy::slab::Key;
-use crate::proxy::tcp::{IncomingDatagrams, Tcp};
-use crate::proxy::tunnel::Tunnels;
+use crate::context::Context;
+use crate::routing::{BackendSlot, Target};
+use crate::slab::Key;
+use crate::tcp::{IncomingDatagrams, Tcp};
+use crate::tunnel::Tunnels;
 
 impl Udp {
     /// Forwards a datagram that a local task sent to a cluster network address.

@@ -4,7 +4,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 
-use crate::proxy::slab::Key;
+use crate::slab::Key;
 
 /// A host evicts its own sessions once it has more than 1/`SHARE_DIVISOR` of the limit.
 const SHARE_DIVISOR: usize = 4;

@@ -11,7 +11,7 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg,
 };
 
-use crate::proxy::net::socket;
+use crate::net::socket;
 
 /// The source of a datagram and the local address that it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -26,13 +26,13 @@ use nix::sys::socket::{MsgFlags, recv, send};
 use self::hosts::SessionsByHost;
 use self::listener::Origin;
 use self::session::{Endpoints, IDLE_TIMEOUTS_US, Session, Transport};
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::poller::Tag;
-use crate::proxy::routing::Target;
-use crate::proxy::slab::{Key, Slab, TimerQueue};
-use crate::proxy::tcp::Tcp;
-use crate::proxy::tunnel::Tunnels;
+use crate::context::Context;
+use crate::net::socket;
+use crate::poller::Tag;
+use crate::routing::Target;
+use crate::slab::{Key, Slab, TimerQueue};
+use crate::tcp::Tcp;
+use crate::tunnel::Tunnels;
 
 /// Datagrams handled before yielding to other events.
 const BATCH_MAX: usize = 64;
@@ -362,12 +362,13 @@ fn source_address(
 mod tests {
     use std::os::fd::OwnedFd;
 
+    use skep_model::protocol::route::ListenKey;
+    use skep_model::service::Protocol;
+
     use super::session::ONGOING_RESPONSES;
     use super::*;
-    use crate::model::protocol::route::ListenKey;
-    use crate::model::service::Protocol;
-    use crate::proxy::context::Limits;
-    use crate::proxy::routing::BackendSlot;
+    use crate::context::Limits;
+    use crate::routing::BackendSlot;
 
     fn context() -> Context {
         Context::new(Limits { flows: 4, sessions: 4 }).unwrap()

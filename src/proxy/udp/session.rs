@@ -3,10 +3,11 @@
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 
+use skep_base::id::NodeId;
+
 use super::listener::Origin;
-use crate::base::id::NodeId;
-use crate::proxy::routing::{BackendSlot, Routes, Target};
-use crate::proxy::slab::{QueueNode, Queued};
+use crate::routing::{BackendSlot, Routes, Target};
+use crate::slab::{QueueNode, Queued};
 
 /// A refusal of a new session arrives within this time, which includes the dial.
 const REFUSAL_WINDOW_US: u64 = 10_000_000;

@@ -23,16 +23,17 @@
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::{Span, Time};
+
 use super::display;
 use super::member::{Member, id};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::{Span, Time};
-use crate::logic::raft::Raft;
-use crate::logic::raft::io::{
+use crate::Raft;
+use crate::io::{
     Body, Entry, Input, MemberChange, Members, Message, Output, Payload, ProposeError, Timing,
 };
-use crate::model::encoding::wire::HardState;
 
 #[derive(Debug, Default)]
 pub(super) struct TestCluster {

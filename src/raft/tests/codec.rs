@@ -3,19 +3,17 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::{Kind, WireError};
 
 use super::member::id;
-use crate::logic::codec::CodecError;
-use crate::logic::raft::codec::{
+use crate::codec::{
     decode_message, encode_message, from_record, from_snapshot, to_record, to_snapshot,
 };
-use crate::logic::raft::io::{
-    Body, Entry, MEMBERS_MAX, Members, Message, PROPOSAL_BYTES_MAX, Payload,
-};
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
+use crate::io::{Body, Entry, MEMBERS_MAX, Members, Message, PROPOSAL_BYTES_MAX, Payload};
 
-const GOLDEN: &str = include_str!("../../../../../tests/data/wire/raft-v1.txt");
+const GOLDEN: &str = include_str!("../../../tests/data/wire/raft-v1.txt");
 
 fn members() -> Members {
     Members { voters: [id(1), id(u64::MAX)].into(), learners: [id(300)].into() }

@@ -2,7 +2,7 @@
 
 use super::member::id;
 use super::paper::with_leader;
-use crate::logic::raft::io::{Body, Input, Members, Message, Output};
+use crate::io::{Body, Input, Members, Message, Output};
 
 #[test]
 fn paper_7_snapshot_replaces_the_log_and_carries_membership() {

@@ -1,7 +1,8 @@
 //! Formats Raft inputs and outputs as one short line each.
 
-use crate::base::id::NodeId;
-use crate::logic::raft::io::{Body, Entry, Input, Members, Message, Output, Payload, Write};
+use skep_base::id::NodeId;
+
+use crate::io::{Body, Entry, Input, Members, Message, Output, Payload, Write};
 
 /// A member's number as used in tests.
 pub(super) fn name(id: NodeId) -> String {

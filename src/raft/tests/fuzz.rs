@@ -3,13 +3,14 @@
 
 use std::sync::Arc;
 
+use skep_base::id::RequestId;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+
 use super::cluster::TestCluster;
 use super::display;
 use super::member::{Member, id};
-use crate::base::id::RequestId;
-use crate::base::rng::Rng;
-use crate::base::time::{Span, Time};
-use crate::logic::raft::io::{
+use crate::io::{
     Body, Entry, Input, MemberChange, Members, Message, Output, Payload, Ticket, Timing,
 };
 

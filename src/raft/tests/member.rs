@@ -3,14 +3,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::logic::raft::Raft;
-use crate::logic::raft::io::{
+use skep_base::encoding::wire::HardState;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+
+use crate::Raft;
+use crate::io::{
     Body, Config, Entry, Input, Message, Output, Payload, Recovered, Snapshot, Ticket, Timing,
     Write,
 };
-use crate::model::encoding::wire::HardState;
 
 /// The durable state.
 #[derive(Clone, Debug, Default)]

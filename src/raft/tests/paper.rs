@@ -3,10 +3,8 @@
 
 use super::cluster::TestCluster;
 use super::member::id;
-use crate::logic::raft::io::{
-    Body, Entry, Input, Message, PROPOSAL_BYTES_MAX, Payload, ProposeError, Write,
-};
-use crate::logic::raft::read::READS_MAX;
+use crate::io::{Body, Entry, Input, Message, PROPOSAL_BYTES_MAX, Payload, ProposeError, Write};
+use crate::read::READS_MAX;
 
 /// Three members; 1 leads in term 2 with entries 1 and 2, all durable.
 pub(super) fn with_leader(more: &[&str]) -> TestCluster {
@@ -136,7 +134,7 @@ fn paper_5_3_a_leader_appends_only() {
 #[test]
 fn paper_5_2_election_timeouts_are_randomized() {
     let mut cluster = TestCluster::from_commands(&["members 1 2 3"]);
-    let mut seen = crate::base::collections::BTreeSet::new();
+    let mut seen = skep_base::collections::BTreeSet::new();
     for _ in 0..20 {
         for number in 1..=3 {
             cluster.run(&format!("say {number} {} 1 heartbeat 1", number % 3 + 1));
@@ -322,7 +320,7 @@ fn thesis_3_10_leadership_is_handed_over_with_the_whole_log() {
     let mut cluster = with_leader(&["propose 1 a", "transfer 1 3"]);
     assert!(!cluster.text.contains("timeout now"), "3 lacks the entry");
     assert_eq!(
-        cluster.raft(1).propose(crate::base::time::Time(0), [0].as_slice().into()),
+        cluster.raft(1).propose(skep_base::time::Time(0), [0].as_slice().into()),
         Err(ProposeError::Transferring)
     );
     cluster.run("settle");

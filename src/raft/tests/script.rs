@@ -28,9 +28,9 @@ macro_rules! scripts {
     ($($name:ident),* $(,)?) => { $(
         #[test]
         fn $name() {
-            const PATH: &str = concat!("../../../../../tests/data/logic/raft/", stringify!($name), ".txt");
+            const PATH: &str = concat!("../../../tests/data/logic/raft/", stringify!($name), ".txt");
             check(
-                include_str!(concat!("../../../../../tests/data/logic/raft/", stringify!($name), ".txt")),
+                include_str!(concat!("../../../tests/data/logic/raft/", stringify!($name), ".txt")),
                 &expect_file![PATH],
             );
         }

@@ -2,8 +2,8 @@
 
 use super::cluster::TestCluster;
 use super::member::id;
-use crate::logic::raft::Raft;
-use crate::logic::raft::io::{Body, Input, Output};
+use crate::Raft;
+use crate::io::{Body, Input, Output};
 
 #[test]
 fn leader_with_stalled_disk_bounds_its_backlog() {

@@ -22,10 +22,10 @@ use nix::sys::socket::{
 };
 use nix::sys::stat::{FchmodatFlags, Mode, fchmodat};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
+use skep_base::api_access::ApiAccess;
 
 use self::connection::Connection;
 use super::{KeyValueArgs, SetupError, context};
-use crate::base::api_access::ApiAccess;
 
 /// Open connections per socket; further ones get a 503. Each takes two descriptors, and both sockets
 /// together must stay below the shim's limit of 1024.

@@ -34,9 +34,9 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, SigmaskHow, sigprocmask};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{ForkResult, Pid, Uid, fchown};
+use skep_base::probe_protocol::{ProbeRequest, STARTED, VERSION};
 
 use super::reap::{self, ChildExit};
-use crate::base::probe_protocol::{ProbeRequest, STARTED, VERSION};
 
 /// The exit status if the probe's program cannot be started, as with `runc exec`.
 const START_FAILED: u8 = 255;

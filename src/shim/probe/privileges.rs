@@ -8,9 +8,9 @@ use nix::libc;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{Gid, Uid, setgid, setgroups, setuid};
+use skep_base::probe_protocol::{CapabilityMasks, ProbeRequest, Rlimit};
 
 use super::{Failure, setup_error};
-use crate::base::probe_protocol::{CapabilityMasks, ProbeRequest, Rlimit};
 
 /// `_LINUX_CAPABILITY_VERSION_3`, which has 64-bit sets.
 const CAPABILITY_VERSION: u32 = 0x2008_0522;

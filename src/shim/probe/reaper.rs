@@ -13,7 +13,7 @@ use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{ForkResult, Pid};
 
 use super::{Failure, program, setup_error};
-use crate::shim::reap;
+use crate::reap;
 
 /// Runs the probe and returns its exit status. The probe's process returns only with an error.
 pub(super) fn run(argv: &[String], env: &[String], status: PipeWriter) -> Result<u8, Failure> {

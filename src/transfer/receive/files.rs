@@ -12,14 +12,14 @@ use std::rc::Rc;
 
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
+use skep_archive::descriptor_path;
 
-use crate::archive::descriptor_path;
-use crate::host::transfer::PassError;
-use crate::host::transfer::content::{
+use crate::PassError;
+use crate::content::{
     BLOCK_BYTES, CHUNK_BYTES_MAX, ChunkBuffer, Hash, block_hashes, chunk_hash, next_extent,
 };
-use crate::host::transfer::metadata::Metadata;
-use crate::host::transfer::protocol::{Message, WINDOW_CHUNKS_MAX};
+use crate::metadata::Metadata;
+use crate::protocol::{Message, WINDOW_CHUNKS_MAX};
 
 /// The usual block size of a file system.
 const PAGE_BYTES: u64 = 4 << 10;

@@ -13,6 +13,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, linkat, mkdirat, mknodat, symlinkat};
+use skep_archive::{descriptor_path, open_child_on_same_mount};
+use skep_base::collections::BTreeSet;
+use skep_os::tree::remove_tree;
 
 use self::files::Files;
 pub(super) use self::files::Target;
@@ -21,9 +24,6 @@ use super::metadata::{Metadata, kind_of};
 use super::protocol::{Channel, FileKind, LinkKey, Message};
 use super::space::Space;
 use super::walk::Walk;
-use crate::archive::{descriptor_path, open_child_on_same_mount};
-use crate::base::collections::BTreeSet;
-use crate::host::os::tree::remove_tree;
 
 /// The kernel's limit on the length of a name.
 const NAME_BYTES_MAX: usize = 255;
@@ -33,7 +33,7 @@ pub(super) const ENTRY_BYTES: u64 = 4 << 10;
 
 /// Makes the tree at `root` identical to the sender's, and syncs it. `root` must be open for
 /// reading. `scratch` is a path on the same file system, which is deleted before and afterwards.
-pub(crate) fn receive(
+pub fn receive(
     root: &File,
     scratch: &Path,
     space: Space<'_>,

@@ -13,15 +13,16 @@ use std::fs::{File, Metadata};
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
+use skep_archive::origin;
+use skep_base::collections::BTreeMap;
+use skep_base::io_error::if_exists;
+use skep_model::restore_point::Point;
+use skep_model::standby::Size;
+use skep_os::tree::remove_tree;
+
 use super::{Replica, State, create_dir};
-use crate::archive::origin;
-use crate::base::collections::BTreeMap;
-use crate::base::io_error::if_exists;
-use crate::host::os::tree::remove_tree;
-use crate::host::transfer::PassError;
-use crate::host::transfer::rounds::{Change, Sink, Tree};
-use crate::model::restore_point::Point;
-use crate::model::standby::Size;
+use crate::PassError;
+use crate::rounds::{Change, Sink, Tree};
 
 pub(super) const FILE_LIST: &str = "files";
 
@@ -95,7 +96,7 @@ impl Replica {
     }
 
     /// Makes what is left of the files the newest point.
-    pub(crate) fn accept_damage(&mut self) -> Result<(), PassError> {
+    pub fn accept_damage(&mut self) -> Result<(), PassError> {
         let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
         let (Some(point), Err(error)) = (newest, self.require_complete()) else { return Ok(()) };
         log::warn!("the user accepts that {error}");

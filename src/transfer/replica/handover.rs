@@ -12,23 +12,24 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use skep_base::collections::BTreeSet;
+use skep_base::io_error::ignore_not_found;
+use skep_model::restore_point::POINTS_MAX;
+
 use super::{Members, Memory, Replica, State, create_dir};
-use crate::base::collections::BTreeSet;
-use crate::base::io_error::ignore_not_found;
-use crate::host::transfer::rounds::undo::{SegmentWriter, read_segment};
-use crate::host::transfer::rounds::{self, Applier, Change, Sink, Tree};
-use crate::host::transfer::{Channel, Message, PassError, Space};
-use crate::model::restore_point::POINTS_MAX;
+use crate::rounds::undo::{SegmentWriter, read_segment};
+use crate::rounds::{self, Applier, Change, Sink, Tree};
+use crate::{Channel, Message, PassError, Space};
 
 impl Replica {
     /// Ends a promotion in place of [`Self::clear`].
-    pub(crate) fn keep_history(&self) -> Result<(), PassError> {
+    pub fn keep_history(&self) -> Result<(), PassError> {
         ignore_not_found(fs::rename(self.directory.join("data"), self.former_dir()))
             .map_err(self.failed())
     }
 
     /// Whether a promotion that preceded this standby has kept its history.
-    pub(crate) fn has_history_for(&self, id: u64) -> bool {
+    pub fn has_history_for(&self, id: u64) -> bool {
         self.state.promotion.is_some_and(|step| step < id) && self.former_dir().exists()
     }
 
@@ -41,7 +42,7 @@ impl Replica {
     }
 
     /// Sends the points that can still be restored. `members` are those of the new holder.
-    pub(crate) fn send_history(
+    pub fn send_history(
         mut self,
         members: Members,
         channel: &mut Channel<'_>,
@@ -70,7 +71,7 @@ impl Replica {
 
     /// Replaces what an earlier standby has left. `empty` has the id, name and node of the new one.
     /// Returns what spares the first round the files that have not changed since the switchover.
-    pub(crate) fn receive_history(
+    pub fn receive_history(
         &mut self,
         empty: State,
         reserve: u64,
@@ -124,12 +125,12 @@ impl Replica {
     }
 
     /// The state that [`Self::receive_history`] has stored for this standby.
-    pub(crate) fn received_history(&self, id: u64) -> Result<Option<State>, PassError> {
+    pub fn received_history(&self, id: u64) -> Result<Option<State>, PassError> {
         Ok(Some(Self::open(self.directory.join("undo"))?.state).filter(|it| it.id == id))
     }
 
     /// Completes the copy, once it has the files of all members.
-    pub(crate) fn commit_history(&mut self, state: State) -> Result<(), PassError> {
+    pub fn commit_history(&mut self, state: State) -> Result<(), PassError> {
         self.state = state;
         // That time is of this node's clock, and says nothing about the new holder's files.
         self.state.summary.source_clock = 0;
@@ -142,7 +143,7 @@ impl Replica {
     }
 
     /// Whether the copy has a point, and was not promoted.
-    pub(crate) const fn is_complete(&self) -> bool {
+    pub const fn is_complete(&self) -> bool {
         self.state.promotion.is_none() && !self.state.points.is_empty()
     }
 

@@ -1,20 +1,21 @@
 //! Thins the restore points of a copy, and leads back to one of them.
 
+use skep_base::collections::BTreeMap;
+use skep_model::restore_point::{self, Point, Removal};
+use skep_model::standby::Round;
+use skep_model::volume::is_bind;
+use skep_os::tree::remove_tree;
+
 use super::{Replica, State};
-use crate::base::collections::BTreeMap;
-use crate::host::os::tree::remove_tree;
-use crate::host::transfer::rounds::undo::LogWriter;
-use crate::host::transfer::rounds::{RootFilter, Sink, Tree};
-use crate::host::transfer::{PassError, Space};
-use crate::model::restore_point::{self, Point, Removal};
-use crate::model::standby::Round;
-use crate::model::volume::is_bind;
+use crate::rounds::undo::LogWriter;
+use crate::rounds::{RootFilter, Sink, Tree};
+use crate::{PassError, Space};
 
 /// How long the history keeps a member that has left the group, in microseconds.
 const FORMER_MEMBER_AGE_MAX: u64 = 7 * 24 * 3_600 * 1_000_000;
 
 impl Replica {
-    pub(crate) fn point(&self, number: u64) -> Result<&Point, PassError> {
+    pub fn point(&self, number: u64) -> Result<&Point, PassError> {
         let found = self.state.points.iter().find(|it| it.number == number);
         found.ok_or_else(|| {
             PassError::Failed(
@@ -24,7 +25,7 @@ impl Replica {
     }
 
     /// Emits the changes that lead the members of an earlier point back to it from the newest one.
-    pub(crate) fn rewind(&self, to: &Point, sink: &mut dyn Sink) -> Result<(), PassError> {
+    pub fn rewind(&self, to: &Point, sink: &mut dyn Sink) -> Result<(), PassError> {
         let keys = Vec::from_iter(to.data.iter().map(|it| Tree::key(it)));
         let is_member = |key: &[u8]| keys.iter().any(|it| it.as_bytes() == key);
         let sink = &mut RootFilter::new(sink, &is_member);

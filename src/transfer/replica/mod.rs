@@ -22,22 +22,22 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_model::restore_point::{self, Point, Reason};
+use skep_model::service::Labels;
+use skep_model::standby::{FailureKind, ReportedCopy, Round, Size, Summary};
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::Stamp;
+use skep_os::disk::state_file;
+use skep_os::tree::remove_tree;
 
 use super::rounds::exchange::{self, Begin};
 use super::rounds::undo::{Log, LogWriter, Recorder};
 use super::rounds::{Applier, Tree, comparison};
 use super::{Channel, Message, PassError, Space};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::host::disk::state_file;
-use crate::host::os::tree::remove_tree;
-use crate::model::encoding::wire::Kind;
-use crate::model::restore_point::{self, Point, Reason};
-use crate::model::service::Labels;
-use crate::model::standby::{FailureKind, ReportedCopy, Round, Size, Summary};
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::Stamp;
 
 const STATE_VERSION: u16 = 1;
 
@@ -48,37 +48,37 @@ const COUNT_DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// What a volume has besides its files. A bind source has only the stamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Member {
-    pub(crate) labels: Labels,
-    pub(crate) created_us: u64,
+pub struct Member {
+    pub labels: Labels,
+    pub created_us: u64,
     /// Of the holder's copy.
-    pub(crate) stamp: Stamp,
+    pub stamp: Stamp,
 }
 
-pub(crate) type Members = BTreeMap<String, Member>;
+pub type Members = BTreeMap<String, Member>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct State {
+pub struct State {
     /// The standby whose round has ended last.
-    pub(crate) id: u64,
-    pub(crate) name: String,
+    pub id: u64,
+    pub name: String,
     /// This node's ID at that time. It changes when the node leaves its swarm.
-    pub(crate) node: Option<NodeId>,
+    pub node: Option<NodeId>,
     pub(super) holder: Option<NodeId>,
-    pub(crate) members: Members,
+    pub members: Members,
     /// Of the last round that changed something.
-    pub(crate) summary: Summary,
+    pub summary: Summary,
     /// Oldest first.
-    pub(crate) points: Vec<Point>,
+    pub points: Vec<Point>,
     /// The promotion that has begun to take the files.
-    pub(crate) promotion: Option<u64>,
+    pub promotion: Option<u64>,
     /// Damage has destroyed the points, and no round has ended since.
     pub(super) is_damaged: bool,
 }
 
 /// What a standby remembers between rounds.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Memory {
+pub struct Memory {
     token: u64,
     /// The token is void if the newest point or the names are no longer these.
     context: (Option<u64>, Vec<String>),
@@ -90,12 +90,12 @@ pub(crate) struct Memory {
 
 /// What the leader has requested of a standby's node with a round.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reception {
+pub struct Reception {
     /// Of the standby.
-    pub(crate) id: u64,
-    pub(crate) round: Round,
+    pub id: u64,
+    pub round: Round,
     /// The leader takes the copy for complete, and has to learn if it is not.
-    pub(crate) expects_copy: bool,
+    pub expects_copy: bool,
 }
 
 impl Memory {
@@ -105,20 +105,20 @@ impl Memory {
     }
 
     /// Makes the next round describe the copy again.
-    pub(crate) const fn require_comparison(&mut self) {
+    pub const fn require_comparison(&mut self) {
         self.token = 0;
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Replica {
-    pub(crate) directory: PathBuf,
-    pub(crate) state: State,
+pub struct Replica {
+    pub directory: PathBuf,
+    pub state: State,
 }
 
 impl Replica {
     /// A copy that does not exist, or whose state is damaged, is incomplete.
-    pub(crate) fn open(directory: PathBuf) -> Result<Self, PassError> {
+    pub fn open(directory: PathBuf) -> Result<Self, PassError> {
         let state =
             match state_file::read(&directory.join("state"), Kind::STANDBY_STATE, STATE_VERSION) {
                 Err(error) if error.is_damage() => {
@@ -130,7 +130,7 @@ impl Replica {
         Ok(Self { directory, state: state.unwrap_or_default() })
     }
 
-    pub(crate) fn save(&self) -> Result<(), PassError> {
+    pub fn save(&self) -> Result<(), PassError> {
         state_file::write(
             &self.directory.join("state"),
             Kind::STANDBY_STATE,
@@ -141,18 +141,18 @@ impl Replica {
     }
 
     /// The directory that holds `_data`.
-    pub(crate) fn member_dir(&self, name: &str) -> PathBuf {
+    pub fn member_dir(&self, name: &str) -> PathBuf {
         self.directory.join("data").join(Tree::key(name))
     }
 
-    pub(crate) fn tree(&self, names: &[String]) -> Tree {
+    pub fn tree(&self, names: &[String]) -> Tree {
         names.iter().fold(Tree::default(), |tree, name| {
             tree.with(name, self.member_dir(name).join("_data"))
         })
     }
 
     /// Receives one round. Writes nothing if the source has not changed.
-    pub(crate) fn receive(
+    pub fn receive(
         &mut self,
         Reception { id, ref round, expects_copy }: Reception,
         members: Members,
@@ -213,7 +213,7 @@ impl Replica {
     }
 
     /// Serves a slice of the comparison.
-    pub(crate) fn receive_slice(
+    pub fn receive_slice(
         &self,
         memory: &Memory,
         channel: &mut Channel<'_>,
@@ -273,7 +273,7 @@ impl Replica {
     }
 
     /// Undoes an unfinished round. Fails unless the files are then those of the newest point.
-    pub(crate) fn require_complete(&self) -> Result<&Point, PassError> {
+    pub fn require_complete(&self) -> Result<&Point, PassError> {
         let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
         let point = newest
             .ok_or_else(|| PassError::Failed("the standby has no complete copy".to_owned()))?;
@@ -286,7 +286,7 @@ impl Replica {
     }
 
     /// `None` during the first copy, and while a promotion has yet to take some files.
-    pub(crate) fn into_report(self) -> Option<ReportedCopy> {
+    pub fn into_report(self) -> Option<ReportedCopy> {
         let State { id, name, holder, members, promotion, .. } = self.state;
         let holder =
             holder.filter(|_| promotion.is_none() || !self.directory.join("data").exists())?;
@@ -294,12 +294,12 @@ impl Replica {
         Some(ReportedCopy { id, name, holder, data, promotion })
     }
 
-    pub(crate) fn has_unfinished_round(&self) -> bool {
+    pub fn has_unfinished_round(&self) -> bool {
         !matches!(self.open_log(), Ok(Some(Log { segments: 0, .. })))
     }
 
     /// Deletes the files and the history, but not the state.
-    pub(crate) fn clear(&self) -> Result<(), PassError> {
+    pub fn clear(&self) -> Result<(), PassError> {
         ["data", damage::FILE_LIST, origin::FILE, "undo"]
             .iter()
             .try_for_each(|it| remove_tree(&self.directory.join(it)))

@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_model::standby::{FailureKind, Round};
+use skep_model::volume::argument;
+use skep_os::disk::state_file;
 
 use super::{Members, Replica};
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::host::disk::state_file;
-use crate::host::transfer::PassError;
-use crate::host::transfer::rounds::Tree;
-use crate::host::transfer::rounds::counters::{Counts, Origin};
-use crate::model::encoding::wire::Kind;
-use crate::model::standby::{FailureKind, Round};
-use crate::model::volume::argument;
+use crate::PassError;
+use crate::rounds::Tree;
+use crate::rounds::counters::{Counts, Origin};
 
 pub(super) const FILE: &str = "origin";
 const VERSION: u16 = 1;
@@ -36,7 +36,7 @@ fn count_of(counts: &Counts, name: &str) -> u64 {
 
 impl Replica {
     /// When the holder shut down, if the copy has all its writes up to then.
-    pub(crate) fn holder_shutdown(&self) -> Option<Wall> {
+    pub fn holder_shutdown(&self) -> Option<Wall> {
         self.read_origin().shutdown
     }
 
@@ -114,8 +114,9 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::encoding::wire;
+
     use super::*;
-    use crate::model::encoding::wire;
 
     #[test]
     fn formats_are_stable() {
@@ -129,7 +130,7 @@ mod tests {
             wire::encode(Kind::ROUND_ORIGIN, VERSION, &stored, 99).unwrap(),
             postcard::to_stdvec(&Some(Origin { counts, is_last: true })).unwrap(),
         ];
-        expect_test::expect_file!["../../../../tests/data/wire/round-counters-1.txt"]
+        expect_test::expect_file!["../../../tests/data/wire/round-counters-1.txt"]
             .assert_eq(&String::from_iter(lines.map(|it| hex(it) + "\n")));
     }
 }

@@ -4,18 +4,19 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
+use skep_archive::descriptor_path;
+
 use super::blocks::{SECTOR_BYTES, offset};
 use super::{Change, Sink, Tree, links, stamp};
-use crate::archive::descriptor_path;
-use crate::host::transfer::metadata::{Metadata, kind_of};
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::receive::{ENTRY_BYTES, Target, create, remove};
-use crate::host::transfer::{PassError, Space};
+use crate::metadata::{Metadata, kind_of};
+use crate::protocol::FileKind;
+use crate::receive::{ENTRY_BYTES, Target, create, remove};
+use crate::{PassError, Space};
 
 /// Writeback starts after this many bytes, so that dirty pages do not delay the Raft log's syncs.
 const DIRTY_BYTES_MAX: usize = 4 << 20;
 
-pub(crate) struct Applier<'a> {
+pub struct Applier<'a> {
     pub(super) tree: &'a Tree,
     /// `None` while stored changes are replayed.
     pub(super) space: Option<Space<'a>>,
@@ -24,14 +25,16 @@ pub(crate) struct Applier<'a> {
     dirty_bytes: usize,
 }
 
+impl_debug!(Applier<'_> { .. });
+
 impl<'a> Applier<'a> {
-    pub(crate) const fn new(tree: &'a Tree, space: Space<'a>) -> Self {
+    pub const fn new(tree: &'a Tree, space: Space<'a>) -> Self {
         Self { tree, space: Some(space), current: None, dirty_bytes: 0 }
     }
 
     /// An applier that may use the disk's reserve. It skips a path outside the tree's roots, and
     /// one whose directory an interrupted replay has already removed.
-    pub(crate) const fn for_replay(tree: &'a Tree) -> Self {
+    pub const fn for_replay(tree: &'a Tree) -> Self {
         Self { tree, space: None, current: None, dirty_bytes: 0 }
     }
 

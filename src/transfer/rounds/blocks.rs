@@ -12,9 +12,9 @@ use std::time::Instant;
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use twox_hash::XxHash3_64;
 
-use crate::host::transfer::content::{BLOCK_BYTES, ChunkBuffer};
-use crate::host::transfer::metadata::Metadata;
-use crate::host::transfer::protocol::FileKind;
+use crate::content::{BLOCK_BYTES, ChunkBuffer};
+use crate::metadata::Metadata;
+use crate::protocol::FileKind;
 
 /// The hash of a hole.
 pub(super) const ZEROS: u64 = 0;

@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use super::exchange::RoundMessage;
 use super::query::Peer;
-use crate::host::transfer::compress::decompress;
-use crate::host::transfer::metadata::Metadata;
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::{Channel, FrameReader, Message, PassError, write_frame};
+use crate::compress::decompress;
+use crate::metadata::Metadata;
+use crate::protocol::FileKind;
+use crate::{Channel, FrameReader, Message, PassError, write_frame};
 
 /// The most bytes of frames in one [`Message::Compressed`]. More are stored as they are.
 pub(super) const COMPRESSED_BYTES_MAX: usize = 240 << 10;
 
 /// The first component of a path is the key of a root of the [`Tree`](super::Tree).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Change {
+pub enum Change {
     /// An existing directory keeps its entries, and a regular file its content up to the size.
     Put {
         path: Vec<u8>,
@@ -47,7 +47,7 @@ pub(crate) enum Change {
 }
 
 /// Receives changes, each with the bytes that follow it.
-pub(crate) trait Sink {
+pub trait Sink {
     fn write(&mut self, change: Change, data: &[u8]) -> Result<(), PassError>;
 
     /// The connection to the copy's node, if the changes go there directly.
@@ -73,14 +73,16 @@ impl Sink for Channel<'_> {
 }
 
 /// Passes on the changes of those roots whose key `selects` accepts.
-pub(crate) struct RootFilter<'a> {
+pub struct RootFilter<'a> {
     sink: &'a mut dyn Sink,
     selects: &'a dyn Fn(&[u8]) -> bool,
     is_selected: bool,
 }
 
+impl_debug!(RootFilter<'_> { .. });
+
 impl<'a> RootFilter<'a> {
-    pub(crate) fn new(sink: &'a mut dyn Sink, selects: &'a dyn Fn(&[u8]) -> bool) -> Self {
+    pub fn new(sink: &'a mut dyn Sink, selects: &'a dyn Fn(&[u8]) -> bool) -> Self {
         Self { sink, selects, is_selected: false }
     }
 }
@@ -103,7 +105,8 @@ impl Sink for RootFilter<'_> {
 }
 
 /// Drops all changes.
-pub(crate) struct Discard;
+#[derive(Debug)]
+pub struct Discard;
 
 impl Sink for Discard {
     fn write(&mut self, _: Change, _: &[u8]) -> Result<(), PassError> {

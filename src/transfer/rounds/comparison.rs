@@ -25,7 +25,7 @@ use super::index::{Block, DESCRIBED, Entry, Index, UNKNOWN, UNSTAMPED};
 use super::query::{Peer, Query, positions};
 use super::stamp::{self, Status};
 use super::{Tree, tree};
-use crate::host::transfer::{Channel, Message, PassError};
+use crate::{Channel, Message, PassError};
 
 /// The blocks of one query. A slow card reads them in about a second.
 const WINDOW_BLOCKS: u32 = if cfg!(test) { 8 } else { 256 };
@@ -41,7 +41,7 @@ pub(super) struct Comparison {
 }
 
 /// Runs a slice on the source. It ends with the first query after the deadline.
-pub(crate) fn send(
+pub fn send(
     tree: &Tree,
     index: &mut Index,
     deadline: Instant,

@@ -7,12 +7,12 @@
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::wire::Kind;
+use skep_base::sync::Mutex;
+use skep_os::disk::state_file;
 
 use super::Tree;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::sync::Mutex;
-use crate::host::disk::state_file;
-use crate::model::encoding::wire::Kind;
 
 const VERSION: u16 = 1;
 
@@ -32,17 +32,17 @@ pub(crate) struct Origin {
 
 /// The source's side. The default counts nothing, as in a move.
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
+pub struct Counters {
     path: Option<PathBuf>,
     /// The roots with changes that no round has committed yet.
     pub(super) changed: BTreeSet<Vec<u8>>,
     /// As in [`Origin`].
-    pub(crate) is_last: bool,
+    pub is_last: bool,
 }
 
 impl Counters {
     /// All standbys of a node share one file.
-    pub(crate) fn new(path: PathBuf) -> Self {
+    pub fn new(path: PathBuf) -> Self {
         Self { path: Some(path), ..Self::default() }
     }
 

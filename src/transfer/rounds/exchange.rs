@@ -16,19 +16,19 @@
 use std::cell::RefCell;
 
 use serde::{Deserialize, Serialize};
+use skep_model::standby::{Method, Summary};
 
 use super::change::Discard;
 use super::counters::{Counts, Origin};
 use super::index::{self, Block};
 use super::query::{Query, Response};
 use super::{Change, Index, Mode, RootFilter, RoundError, Sink, Source, Tree, scan};
-use crate::host::transfer::compress::decompress;
-use crate::host::transfer::content::BLOCK_BYTES;
-use crate::host::transfer::{Channel, Message, PassError};
-use crate::model::standby::{Method, Summary};
+use crate::compress::decompress;
+use crate::content::BLOCK_BYTES;
+use crate::{Channel, Message, PassError};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RoundMessage {
+pub enum RoundMessage {
     /// The source's [`Counts`] follow the message. An older release ignores them.
     Begin(Begin),
     /// With [`Summary::source_clock`] of the copy's last round from this source, or 0. If some
@@ -57,16 +57,16 @@ pub(crate) enum RoundMessage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Begin {
+pub struct Begin {
     /// The state that the source's index describes, or 0.
     pub(crate) token: u64,
     /// Names the state after this round.
-    pub(crate) next_token: u64,
+    pub next_token: u64,
     pub(crate) seed: u64,
 }
 
 /// Runs a round. `check` can still refuse its commit.
-pub(crate) fn send(
+pub fn send(
     source: Source<'_>,
     index: &mut Index,
     channel: &mut Channel<'_>,
@@ -134,12 +134,12 @@ impl Begin {
     }
 
     /// Whether the source knows the state with this token. The target then sends `Accept`.
-    pub(crate) const fn continues(&self, token: u64) -> bool {
+    pub const fn continues(&self, token: u64) -> bool {
         token != 0 && self.token == token
     }
 
     /// Reads the whole copy from its disk, and sends its index.
-    pub(crate) fn describe(
+    pub fn describe(
         &self,
         tree: Tree,
         source_clock: u64,
@@ -180,7 +180,7 @@ impl Begin {
 
 /// Receives the changes of a round into `tree`. Returns `None` if the round is suspended. The caller
 /// sends `Accept`.
-pub(crate) fn receive(
+pub fn receive(
     begin: &Begin,
     tree: &Tree,
     sink: &mut dyn Sink,

@@ -2,13 +2,14 @@
 //!
 //! It takes about 120 bytes for each file, and 0.75 MiB for each GiB of content.
 
+use skep_base::collections::BTreeMap;
+
 use super::comparison::Comparison;
 use super::counters::Counters;
 use super::exchange::RoundMessage;
 use super::hint::{Hints, Watch};
 use super::tree::DEPTH_MAX;
-use crate::base::collections::BTreeMap;
-use crate::host::transfer::{Channel, Message, PassError};
+use crate::{Channel, Message, PassError};
 
 /// The most files, and the most blocks that are not holes (1 TiB). More fail the round.
 pub(super) const FILES_MAX: u64 = 2_000_000;
@@ -30,7 +31,7 @@ pub(super) const LISTED: u64 = 2;
 pub(super) const UNKNOWN: [u8; 8] = [0xff; 8];
 
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub struct Index {
     pub(super) seed: u64,
     pub(super) roots: Vec<Entry>,
     /// The copy has the last write of every file that is older than this time on the source.
@@ -42,14 +43,14 @@ pub(crate) struct Index {
     /// `None` unless a comparison in slices is unfinished.
     pub(super) comparison: Option<Comparison>,
     /// How long a write may be in progress, in microseconds.
-    pub(crate) write_time: u64,
+    pub write_time: u64,
     pub(super) clock_offset: i128,
     /// Seeds the stamps, so that a step of the clock invalidates them.
     pub(super) clock_steps: u64,
     /// Names the state of the copy that the index describes. 0 if there is none.
     pub(super) token: u64,
-    pub(crate) hints: Hints,
-    pub(crate) counters: Counters,
+    pub hints: Hints,
+    pub counters: Counters,
 }
 
 #[derive(Debug, Default)]
@@ -71,21 +72,21 @@ pub(crate) type Block = (u32, [u8; 8]);
 
 impl Index {
     /// The index of an empty copy.
-    pub(crate) fn new() -> Result<Self, PassError> {
+    pub fn new() -> Result<Self, PassError> {
         Ok(Self { seed: random()?, write_time: super::stamp::DIRECT_WRITE_MAX, ..Self::default() })
     }
 
     /// Makes both nodes read all their files in the next round, which also checks the write hint.
-    pub(crate) const fn require_comparison(&mut self) {
+    pub const fn require_comparison(&mut self) {
         self.token = 0;
     }
 
     /// Starts a comparison in slices, unless one is unfinished.
-    pub(crate) fn start_comparison(&mut self) {
+    pub fn start_comparison(&mut self) {
         self.comparison.get_or_insert_default();
     }
 
-    pub(crate) const fn is_comparing(&self) -> bool {
+    pub const fn is_comparing(&self) -> bool {
         self.comparison.is_some()
     }
 

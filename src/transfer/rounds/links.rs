@@ -8,14 +8,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, renameat};
+use skep_base::collections::BTreeMap;
 
 use super::tree::{self, Location};
 use super::{Change, Sink, Tree};
-use crate::base::collections::BTreeMap;
-use crate::host::transfer::PassError;
-use crate::host::transfer::metadata::{Metadata, kind_of};
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::receive::remove;
+use crate::PassError;
+use crate::metadata::{Metadata, kind_of};
+use crate::protocol::FileKind;
+use crate::receive::remove;
 
 const PREFIX: &[u8] = b"/\x01skep-hard-link/";
 
@@ -27,7 +27,7 @@ pub(super) fn placeholder(first_path: &[u8]) -> (FileKind, Metadata) {
 }
 
 /// Replaces the placeholders with hard links. Safe to repeat.
-pub(crate) fn join(tree: &Tree) -> Result<(), PassError> {
+pub fn join(tree: &Tree) -> Result<(), PassError> {
     for root in &tree.roots {
         tree.visit(&root.key, &mut |path, file, stat| {
             let link = || {
@@ -62,7 +62,7 @@ pub(super) fn detach(location: &Location, file: &File) -> io::Result<()> {
 }
 
 /// Emits the changes that replace the hard links of a volume with placeholders.
-pub(crate) fn split(tree: &Tree, sink: &mut dyn Sink) -> Result<(), PassError> {
+pub fn split(tree: &Tree, sink: &mut dyn Sink) -> Result<(), PassError> {
     for root in &tree.roots {
         let mut first_paths = BTreeMap::new();
         tree.visit(&root.key, &mut |path, _, stat| {

@@ -18,34 +18,36 @@
 mod apply;
 mod blocks;
 mod change;
-pub(crate) mod comparison;
-pub(crate) mod counters;
-pub(crate) mod exchange;
-pub(crate) mod hint;
+pub mod comparison;
+pub mod counters;
+pub mod exchange;
+pub mod hint;
 mod index;
-pub(crate) mod links;
+pub mod links;
 pub(crate) mod query;
 mod scan;
 mod spool;
 mod stamp;
 mod tree;
-pub(crate) mod undo;
+pub mod undo;
 mod wear;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub(crate) use self::apply::Applier;
-pub(crate) use self::change::{Change, Discard, RootFilter, Sink};
-pub(crate) use self::index::Index;
+use skep_base::time::Span;
+use skep_model::lease::format_span;
+use skep_model::standby::{DEFAULT_PAUSE_MAX, PAUSE_SECS_MAX, SHORT_PAUSE, Summary};
+
+pub use self::apply::Applier;
+pub(crate) use self::change::Change;
+pub use self::change::{Discard, RootFilter, Sink};
+pub use self::index::Index;
 use self::scan::{Mode, Pass, scan};
 use self::spool::Spool;
-pub(crate) use self::tree::Tree;
-pub(crate) use self::wear::Wear;
+pub use self::tree::Tree;
+pub use self::wear::Wear;
 use super::PassError;
-use crate::base::time::Span;
-use crate::model::lease::format_span;
-use crate::model::standby::{DEFAULT_PAUSE_MAX, PAUSE_SECS_MAX, SHORT_PAUSE, Summary};
 
 /// The most passes before the writers are paused.
 const PASSES_MAX: usize = 8;
@@ -68,7 +70,7 @@ const SMALL_PASS_BYTES: u64 = 4 << 20;
 
 /// Why a round has not ended.
 #[derive(Debug)]
-pub(crate) enum RoundError {
+pub enum RoundError {
     /// The sink has every change that the index records, so the next round can continue.
     Suspended(PassError),
     /// The index no longer describes the copy.
@@ -90,27 +92,25 @@ impl From<RoundError> for PassError {
 }
 
 /// Calls its argument while the writers are paused. Fails if one may have run nevertheless.
-pub(crate) type WhilePaused<'a> = &'a dyn Fn(&mut dyn FnMut()) -> Result<(), String>;
+pub type WhilePaused<'a> = &'a dyn Fn(&mut dyn FnMut()) -> Result<(), String>;
 
 /// The source of a round.
 #[derive(Clone, Copy)]
-pub(crate) struct Source<'a> {
-    pub(crate) tree: &'a Tree,
-    pub(crate) while_paused: WhilePaused<'a>,
+pub struct Source<'a> {
+    pub tree: &'a Tree,
+    pub while_paused: WhilePaused<'a>,
     /// A longer pause is abandoned. The time that the writers need to stop does not count. Zero
     /// means that `while_paused` pauses nothing.
-    pub(crate) pause_max: Duration,
+    pub pause_max: Duration,
     /// A directory for an unnamed temporary file.
-    pub(crate) spool_dir: &'a Path,
+    pub spool_dir: &'a Path,
 }
+
+impl_debug!(Source<'_> { .. });
 
 impl Source<'_> {
     /// Runs one round.
-    pub(crate) fn run(
-        &self,
-        index: &mut Index,
-        sink: &mut dyn Sink,
-    ) -> Result<Summary, RoundError> {
+    pub fn run(&self, index: &mut Index, sink: &mut dyn Sink) -> Result<Summary, RoundError> {
         let start = Instant::now();
         let (mut sent_before, mut estimate_before) = (u64::MAX, Duration::MAX);
         let limit = if self.pause_max.is_zero() { Duration::MAX } else { self.pause_max };
@@ -197,7 +197,7 @@ impl Source<'_> {
 }
 
 /// Emits all of a tree that nothing writes to.
-pub(crate) fn copy(tree: &Tree, sink: &mut dyn Sink) -> Result<(), PassError> {
+pub fn copy(tree: &Tree, sink: &mut dyn Sink) -> Result<(), PassError> {
     Ok(scan(tree, &mut Index::new()?, sink, Mode::Plain).map(drop)?)
 }
 

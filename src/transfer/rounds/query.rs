@@ -11,17 +11,17 @@ use super::blocks::{self, Content, ZEROS};
 use super::exchange::RoundMessage;
 use super::index::{Block, MESSAGE_BLOCKS_MAX};
 use super::{Tree, tree};
-use crate::host::transfer::metadata::{Metadata, kind_of};
-use crate::host::transfer::{Channel, Message, PassError};
+use crate::metadata::{Metadata, kind_of};
+use crate::{Channel, Message, PassError};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Query {
+pub struct Query {
     pub(crate) path: Vec<u8>,
     pub(crate) blocks: Range<u32>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Response {
+pub struct Response {
     /// The hash of the type, size and metadata. 0 if the copy lacks the file.
     pub(crate) header: u64,
     /// Sorted by number, without holes.
@@ -29,7 +29,7 @@ pub(crate) struct Response {
 }
 
 /// The source's end of the queries.
-pub(crate) trait Peer {
+pub trait Peer {
     fn ask(&mut self, query: &Query) -> Result<(), PassError>;
 
     /// Waits for the response to the last query.

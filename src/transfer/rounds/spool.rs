@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use super::change::{Change, Sink, replay};
-use crate::host::transfer::{Message, PassError, write_frame};
+use crate::{Message, PassError, write_frame};
 
 /// More goes to an unnamed file, which is usually deleted before the kernel writes it to the disk.
 const MEMORY_BYTES_MAX: usize = if cfg!(test) { 20 << 10 } else { 500 << 10 };
@@ -50,5 +50,5 @@ impl Sink for Spool<'_> {
 
 fn failed(error: io::Error) -> PassError {
     let text = format!("cannot buffer the latest changes in the data root: {error}");
-    PassError::of_disk(crate::host::disk::is_full(&error), text)
+    PassError::of_disk(skep_os::disk::is_full(&error), text)
 }

@@ -17,9 +17,8 @@ use std::time::SystemTime;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::stat::FileStat;
+use skep_os::clock;
 use twox_hash::XxHash3_64;
-
-use crate::host::os::clock;
 
 /// The magic numbers of ext4, XFS, Btrfs and F2FS.
 const RELIABLE_FILE_SYSTEMS: [i128; 4] = [0xef53, 0x5846_5342, 0x9123_683e, 0xf2f5_2010];

@@ -8,13 +8,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use nix::libc::{O_NOATIME, O_NOFOLLOW, O_PATH};
+use skep_archive::{descriptor_path, open_child_on_same_mount};
+use skep_base::io_error::if_exists;
+use skep_model::standby::Size;
+use skep_model::volume_copy::Stamp;
 
-use crate::archive::{descriptor_path, open_child_on_same_mount};
-use crate::base::io_error::if_exists;
-use crate::host::transfer::PassError;
-use crate::host::transfer::walk::{Step, Walk};
-use crate::model::standby::Size;
-use crate::model::volume_copy::Stamp;
+use crate::PassError;
+use crate::walk::{Step, Walk};
 
 /// The most components of a path. A deeper tree fails the round.
 pub(super) const DEPTH_MAX: usize = 200;
@@ -25,7 +25,7 @@ const SUITABLE_BYTES_MAX: u64 = 100 << 30;
 const SUITABLE_PATH_BYTES_MAX: usize = 4_000;
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tree {
+pub struct Tree {
     pub(super) roots: Vec<Root>,
 }
 
@@ -49,19 +49,19 @@ pub(crate) type Visitor<'a> =
 
 impl Tree {
     /// A file name that stands for a volume or bind source. Stored data depends on it.
-    pub(crate) fn key(name: &str) -> String {
+    pub fn key(name: &str) -> String {
         format!("{:016x}", Stamp::of_move(0, name).id)
     }
 
     /// Adds the volume or bind source `name`, whose files are at `path`.
     #[must_use]
-    pub(crate) fn with(mut self, name: &str, path: PathBuf) -> Self {
+    pub fn with(mut self, name: &str, path: PathBuf) -> Self {
         self.roots.push(Root { key: Self::key(name).into_bytes(), name: name.to_owned(), path });
         self
     }
 
     /// A path as the user knows it.
-    pub(crate) fn display(&self, path: &[u8]) -> String {
+    pub fn display(&self, path: &[u8]) -> String {
         let named =
             |root: &Root| Some([root.name.as_bytes(), path.strip_prefix(&*root.key)?].concat());
         String::from_utf8_lossy(&self.roots.iter().find_map(named).unwrap_or_default()).into_owned()
@@ -96,7 +96,7 @@ impl Tree {
     }
 
     /// Visits a path and everything below it, in the order of a pass.
-    pub(crate) fn visit(&self, path: &[u8], visitor: Visitor<'_>) -> Result<(), PassError> {
+    pub fn visit(&self, path: &[u8], visitor: Visitor<'_>) -> Result<(), PassError> {
         let Some((file, stat)) = self.open(path)? else { return Ok(()) };
         let mut walk = Walk::default();
         let mut next = Some(Step::Entry { name: path.to_vec(), file, stat: Box::new(stat) });
@@ -126,7 +126,7 @@ impl Tree {
     }
 
     /// Fails if rounds would need much memory, would come near a limit, or would not save any reads.
-    pub(crate) fn check_suitable(&self) -> Result<(), PassError> {
+    pub fn check_suitable(&self) -> Result<(), PassError> {
         let (mut files, mut bytes) = (0, 0);
         self.roots.iter().try_for_each(|root| {
             self.visit(&root.key, &mut |path, file, stat| {
@@ -147,7 +147,7 @@ impl Tree {
     }
 
     /// Makes all changes of the tree durable.
-    pub(crate) fn sync(&self) -> Result<(), PassError> {
+    pub fn sync(&self) -> Result<(), PassError> {
         self.roots.iter().try_for_each(|root| {
             let file = match root.path.symlink_metadata() {
                 Ok(stat) if stat.is_dir() => File::open(&root.path),

@@ -9,7 +9,7 @@ const HALF_LIFE: Duration = Duration::from_secs(3 * 3_600);
 
 /// A moving average.
 #[derive(Debug, Default)]
-pub(crate) struct Wear {
+pub struct Wear {
     bytes: u64,
     time: Duration,
     /// `None` until a round has succeeded. That round may have been the first copy.
@@ -18,13 +18,13 @@ pub(crate) struct Wear {
 
 impl Wear {
     /// The bytes that this thread has written to files. Sending on a socket does not count.
-    pub(crate) fn written_by_thread() -> Option<u64> {
+    pub fn written_by_thread() -> Option<u64> {
         let text = std::fs::read_to_string("/proc/thread-self/io").ok()?;
         text.lines().find_map(|it| it.strip_prefix("wchar: ")?.parse().ok())
     }
 
     /// Adds the writes of a round, and returns the daily amount.
-    pub(crate) fn add(&mut self, now: Instant, bytes: u64, has_succeeded: bool) -> Option<u64> {
+    pub fn add(&mut self, now: Instant, bytes: u64, has_succeeded: bool) -> Option<u64> {
         let previous = self.last_round;
         self.last_round = (has_succeeded || previous.is_some()).then_some(now);
         self.time += now - previous?;

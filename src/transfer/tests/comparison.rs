@@ -6,15 +6,16 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
+use skep_base::rng::Rng;
+use skep_model::restore_point::Reason;
+use skep_model::standby::FailureKind;
+
 use super::mutate::random_bytes;
 use super::rounds::Pair;
 use super::snapshot::without_holes;
-use crate::base::rng::Rng;
-use crate::host::transfer::replica::{Memory, State};
-use crate::host::transfer::rounds::Index;
-use crate::host::transfer::{Channel, Message, PassError};
-use crate::model::restore_point::Reason;
-use crate::model::standby::FailureKind;
+use crate::replica::{Memory, State};
+use crate::rounds::Index;
+use crate::{Channel, Message, PassError};
 
 const FILE_BYTES: usize = 1 << 20;
 

@@ -15,13 +15,14 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
+use skep_archive::descriptor_path;
+use skep_base::rng::Rng;
+use skep_model::standby::FailureKind;
+use skep_os::tree::remove_tree;
+
 use self::mutate::{XATTRS, mutate, random_bytes};
 use self::snapshot::assert_identical;
 use super::{Channel, PassError, Space, Usage, receive, send};
-use crate::archive::descriptor_path;
-use crate::base::rng::Rng;
-use crate::host::os::tree::remove_tree;
-use crate::model::standby::FailureKind;
 
 const CANARY: &[u8] = b"this file is outside both trees";
 

@@ -8,9 +8,8 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FileType, Mode, Timespec, Timestamps, XattrFlags};
-
-use crate::base::rng::Rng;
-use crate::host::os::tree::remove_tree;
+use skep_base::rng::Rng;
+use skep_os::tree::remove_tree;
 
 /// Few names, so that a name often changes its type.
 const NAMES: [&[u8]; 8] =

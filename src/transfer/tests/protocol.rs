@@ -4,18 +4,19 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Wall};
+use skep_model::restore_point::{Point, Reason};
+use skep_model::standby::{NodeAction, NodeRequest, Round, Size, Summary};
+
 use super::Trees;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Wall};
-use crate::host::transfer::content::{block_hashes, chunk_hash};
-use crate::host::transfer::metadata::Metadata;
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::replica::{Member, State};
-use crate::host::transfer::rounds::exchange::{Begin, RoundMessage};
-use crate::host::transfer::rounds::{Change, Tree};
-use crate::host::transfer::{Channel, Message, Offer, Operation, Request, Usage, write_frame};
-use crate::model::restore_point::{Point, Reason};
-use crate::model::standby::{NodeAction, NodeRequest, Round, Size, Summary};
+use crate::content::{block_hashes, chunk_hash};
+use crate::metadata::Metadata;
+use crate::protocol::FileKind;
+use crate::replica::{Member, State};
+use crate::rounds::exchange::{Begin, RoundMessage};
+use crate::rounds::{Change, Tree};
+use crate::{Channel, Message, Offer, Operation, Request, Usage, write_frame};
 
 #[test]
 fn invalid_streams_are_refused_and_stay_inside_the_tree() {
@@ -115,7 +116,7 @@ fn the_messages_have_golden_bytes() {
         write_frame(&mut bytes, &message, &[]).unwrap();
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     });
-    expect_test::expect_file!["../../../../tests/data/wire/volume-transfer-messages.hex"]
+    expect_test::expect_file!["../../../tests/data/wire/volume-transfer-messages.hex"]
         .assert_eq(&lines.concat());
 }
 
@@ -133,7 +134,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         was_quiet: false,
         ..Summary::default()
     };
-    let stamp = crate::model::volume_copy::Stamp { id: 2, generation: 3 };
+    let stamp = skep_model::volume_copy::Stamp { id: 2, generation: 3 };
     let member = Member { labels: [("k".into(), "v".into())].into(), created_us: 1, stamp };
     let steps = [
         RoundMessage::Begin(Begin { token: 1, next_token: 2, seed: 3 }),
@@ -186,13 +187,13 @@ fn rounds_and_standby_copies_have_golden_bytes() {
     let lines = encoded.map(|bytes| {
         bytes.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     });
-    expect_test::expect_file!["../../../../tests/data/wire/standby-rounds.hex"]
+    expect_test::expect_file!["../../../tests/data/wire/standby-rounds.hex"]
         .assert_eq(&lines.collect::<String>());
 }
 
 #[test]
 fn compact_undo_logs_and_methods_keep_their_encoding() {
-    use crate::model::standby::Method;
+    use skep_model::standby::Method;
     let messages = [
         Message::Change(Change::Part { block: 1, sector: 2 }),
         Message::Compressed,
@@ -219,7 +220,7 @@ fn the_messages_of_a_switchover_keep_their_encoding() {
 
 #[test]
 fn the_messages_of_a_comparison_keep_their_encoding() {
-    use crate::host::transfer::rounds::query::{Query, Response};
+    use crate::rounds::query::{Query, Response};
     let messages = [
         RoundMessage::Query(Query { path: b"a".to_vec(), blocks: 2..3 }),
         RoundMessage::Response(Response { header: 4, blocks: vec![(5, [6; 8])] }),

@@ -4,10 +4,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use skep_base::rng::Rng;
+
 use super::mutate::random_bytes;
 use super::rounds::Pair;
 use super::snapshot::without_holes;
-use crate::base::rng::Rng;
 
 /// A pair whose file counts as recently written, so that each round needs a pause.
 fn with_hot_file(name: &str, bytes: usize) -> Pair {

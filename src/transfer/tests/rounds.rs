@@ -9,23 +9,24 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Wall};
+use skep_model::restore_point::Reason;
+use skep_model::standby::Round;
+use skep_os::tree::remove_tree;
+
 use super::mutate::{mutate, random_bytes};
 use super::snapshot::without_holes;
 use super::{CANARY, Trees, Wire};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::base::time::{Span, Wall};
-use crate::host::os::tree::remove_tree;
-use crate::host::transfer::metadata::Metadata;
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::replica::{Members, Memory, Reception, Replica};
-use crate::host::transfer::rounds::{
+use crate::metadata::Metadata;
+use crate::protocol::FileKind;
+use crate::replica::{Members, Memory, Reception, Replica};
+use crate::rounds::{
     self, Applier, Change, Index, Sink, Source, Tree, WhilePaused, comparison, exchange, links,
 };
-use crate::host::transfer::{Channel, Compressor, PassError, Space};
-use crate::model::restore_point::Reason;
-use crate::model::standby::Round;
+use crate::{Channel, Compressor, PassError, Space};
 
 const NAME: &str = "data";
 

@@ -6,8 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Whence, lseek};
-
-use crate::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 /// Fails with the first path at which the trees differ.
 #[track_caller]

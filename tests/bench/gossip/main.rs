@@ -19,10 +19,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use skep::base::collections::BTreeMap;
-use skep::base::rng::Rng;
-use skep::host::gossip::{Config, Counter, Gossip, Key, Keys};
-use skep::host::os::clock::Clock;
+use skep_base::collections::BTreeMap;
+use skep_base::rng::Rng;
+use skep_host::gossip::{Config, Counter, Gossip, Key, Keys};
+use skep_os::clock::Clock;
 
 /// Timeout for each step of the benchmark.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);

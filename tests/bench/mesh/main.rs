@@ -10,20 +10,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use skep::base::id::{ClusterId, NodeId, TaskId};
-use skep::base::time::Wall;
-use skep::host::dataplane::{Dataplane, DataplaneConfig, SOCKET_NAME};
-use skep::host::os::clock;
-use skep::host::os::seqpacket::{Channel, Deadline};
-use skep::host::pki::{Authority, NodeKey, SigningRequest};
-use skep::model::node::Role;
-use skep::model::protocol::control::{Identity, Message};
-use skep::model::protocol::route::{
-    Backend, ListenKey, Listener, OverlayRoute, RouteTable, Source,
-};
-use skep::model::protocol::tunnel;
-use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
-use skep::model::service::{Protocol, PublishMode};
+use skep_base::id::{ClusterId, NodeId, TaskId};
+use skep_base::time::Wall;
+use skep_host::dataplane::{Dataplane, DataplaneConfig, SOCKET_NAME};
+use skep_host::pki::{Authority, NodeKey, SigningRequest};
+use skep_model::node::Role;
+use skep_model::protocol::control::{Identity, Message};
+use skep_model::protocol::route::{Backend, ListenKey, Listener, OverlayRoute, RouteTable, Source};
+use skep_model::protocol::tunnel;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_model::service::{Protocol, PublishMode};
+use skep_os::clock;
+use skep_os::seqpacket::{Channel, Deadline};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();

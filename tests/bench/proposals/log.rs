@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use skep::host::disk::Wal;
-use skep::host::disk::wal::{APPEND_BYTES_MAX, WalStats};
-use skep::logic::raft::codec;
-use skep::logic::raft::io::{Snapshot, Ticket, Write};
-use skep::model::encoding::wire::LogRecord;
+use skep_base::encoding::wire::LogRecord;
+use skep_os::disk::Wal;
+use skep_os::disk::wal::{APPEND_BYTES_MAX, WalStats};
+use skep_raft::codec;
+use skep_raft::io::{Snapshot, Ticket, Write};
 
 /// A request from the event loop to the log thread.
 pub(crate) enum LogRequest {

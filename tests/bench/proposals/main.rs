@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use skep::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 use self::cluster::{Cluster, MEMBERS, Usage};
 use self::load::{LoadResult, Protocol};

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 
-use skep::api::front::Limits;
+use skep_api::front::Limits;
 
 use super::Server;
 use super::fake_engine::FakeEngine;

@@ -1,10 +1,11 @@
 //! Tests the API with the Docker CLI. Uses the client named by `DOCKER_CLIENT` (Debian's) and the
 //! one on `PATH`; at least one must exist.
 
+use skep_api::front::Limits;
+
 use super::Server;
 use super::fake_engine::FakeEngine;
 use crate::client::{Docker, docker_clients, row};
-use skep::api::front::Limits;
 
 fn docker(client: std::path::PathBuf, server: &Server) -> Docker {
     Docker::new(client, &server.socket, &server.dir)

@@ -5,10 +5,10 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use skep::api::front::Limits;
-use skep::api::server::WORKERS_MAX;
-use skep::daemon::engine::node::LocalNode;
-use skep::model::event::{Event, Kind, Scope};
+use skep_api::front::Limits;
+use skep_api::server::WORKERS_MAX;
+use skep_daemon::engine::node::LocalNode;
+use skep_model::event::{Event, Kind, Scope};
 
 use super::Server;
 use super::fake_engine::FakeEngine;

@@ -5,43 +5,44 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{ClusterId, NodeId, RequestId, TaskId};
-use skep::base::time::{Now, Span, Time, Wall};
-use skep::daemon::engine::Engine;
-use skep::daemon::engine::backup::Backups;
-use skep::daemon::engine::cluster::Cluster;
-use skep::daemon::engine::containers::{LocalContainer, LocalContainers};
-use skep::daemon::engine::diagnosis::Diagnosis;
-use skep::daemon::engine::images::Images;
-use skep::daemon::engine::membership::{Membership, NodeAddresses};
-use skep::daemon::engine::node::LocalNode;
-use skep::daemon::engine::upgrade::Upgrader;
-use skep::daemon::engine::volumes::{VolumeData, Volumes};
-use skep::daemon::error::RequestError;
-use skep::daemon::event_log::EventLog;
-use skep::daemon::executor::execs::ExecClient;
-use skep::daemon::executor::inspect::ContainerDetails;
-use skep::daemon::executor::logs::{LinesNext, LogSource, LogsError};
-use skep::daemon::handle::SwarmState;
-use skep::daemon::node_info::HostInfo;
-use skep::daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
-use skep::daemon::rpc::RpcClient;
-use skep::host::images::{ImageStore, Platform as ImagePlatform, RegistryConfig};
-use skep::logic::manager::Manager;
-use skep::logic::manager::io::{Assignments, Command, Config, Input, Output, Reply, Report, View};
-use skep::logic::raft::io::{Recovered, Timing};
-use skep::logic::volume_moves::io::Progress;
-use skep::logic::worker::{Container, Containers, LocalCommand};
-use skep::model::engine::diagnosis::Warning;
-use skep::model::host_error::{ErrorKind, HostError};
-use skep::model::local_volume::Volume;
-use skep::model::node::{NodeDescription, Platform, Role};
-use skep::model::protocol::control::DataplaneStats;
-use skep::model::protocol::peer::{ExecMessage, ExecRequest, LogsRequest, TaskLine};
-use skep::model::security::unlock_key::UnlockKey;
-use skep::model::task::{Task, TaskState, TaskStatus};
-use skep::model::volume_move::Phase;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_daemon::engine::Engine;
+use skep_daemon::engine::backup::Backups;
+use skep_daemon::engine::cluster::Cluster;
+use skep_daemon::engine::containers::{LocalContainer, LocalContainers};
+use skep_daemon::engine::diagnosis::Diagnosis;
+use skep_daemon::engine::images::Images;
+use skep_daemon::engine::membership::{Membership, NodeAddresses};
+use skep_daemon::engine::node::LocalNode;
+use skep_daemon::engine::upgrade::Upgrader;
+use skep_daemon::engine::volumes::{VolumeData, Volumes};
+use skep_daemon::error::RequestError;
+use skep_daemon::event_log::EventLog;
+use skep_daemon::executor::execs::ExecClient;
+use skep_daemon::executor::inspect::ContainerDetails;
+use skep_daemon::executor::logs::{LinesNext, LogSource, LogsError};
+use skep_daemon::handle::SwarmState;
+use skep_daemon::node_info::HostInfo;
+use skep_daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
+use skep_daemon::rpc::RpcClient;
+use skep_host::images::{ImageStore, RegistryConfig};
+use skep_logic::manager::Manager;
+use skep_logic::manager::io::{Assignments, Command, Config, Input, Output, Reply, Report, View};
+use skep_logic::volume_moves::io::Progress;
+use skep_logic::worker::{Container, Containers, LocalCommand};
+use skep_model::engine::diagnosis::Warning;
+use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::image::platform::Platform as ImagePlatform;
+use skep_model::local_volume::Volume;
+use skep_model::node::{NodeDescription, Platform, Role};
+use skep_model::protocol::control::DataplaneStats;
+use skep_model::protocol::peer::{ExecMessage, ExecRequest, LogsRequest, TaskLine};
+use skep_model::security::unlock_key::UnlockKey;
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::volume_move::Phase;
+use skep_raft::io::{Recovered, Timing};
 
 const NODE: NodeId = NodeId::new(0x1234_5678_9abc_def0_1234_5678_9abc_def0);
 const CLUSTER: ClusterId = ClusterId::new(7);
@@ -188,7 +189,7 @@ impl Cluster for FakeEngine {
         Vec::new()
     }
 
-    fn standby_status(&self) -> Vec<skep::logic::standby::io::Status> {
+    fn standby_status(&self) -> Vec<skep_logic::standby::io::Status> {
         Vec::new()
     }
 
@@ -273,7 +274,7 @@ impl LocalNode for FakeEngine {
         Vec::new()
     }
 
-    fn status(&self) -> Result<skep::daemon::status::NodeStatus, RequestError> {
+    fn status(&self) -> Result<skep_daemon::status::NodeStatus, RequestError> {
         Err(RequestError::Timeout)
     }
 

@@ -6,7 +6,7 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use skep::api::front::Limits;
+use skep_api::front::Limits;
 
 use super::fake_engine::FakeEngine;
 use super::{Server, short_timeouts};

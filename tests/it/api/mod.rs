@@ -18,10 +18,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use skep::api::front::Limits;
-use skep::api::{ApiHandle, Config, start};
-
 use fake_engine::FakeEngine;
+use skep_api::front::Limits;
+use skep_api::{ApiHandle, Config, start};
 
 /// An API server on temporary sockets, removed on drop.
 pub(crate) struct Server {

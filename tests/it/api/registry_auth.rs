@@ -11,7 +11,7 @@ fn credentials_are_not_stored_below_feature_level_3() {
         server.send_raw(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes())
     };
     let store = "POST /skep/registry-auth?image=r.lan/app:1";
-    let login = skep::base::base64::encode_url(br#"{"username": "ann", "password": "pw"}"#);
+    let login = skep_base::base64::encode_url(br#"{"username": "ann", "password": "pw"}"#);
     for (request, auth, code, part) in [
         (store, "!", "400", "invalid X-Registry-Auth header"),
         (store, "e30=", "200", r#""Repositories":[]"#),

@@ -16,9 +16,8 @@ use std::io::Write;
 use std::process::Stdio;
 
 use expect_test::{Expect, expect};
-use serde_json::json;
-
 use mock::{Mock, Response, format_output, skep};
+use serde_json::json;
 
 fn ok(body: serde_json::Value) -> Response {
     Response::Json(200, body.to_string())

@@ -127,7 +127,7 @@ fn the_api_enforces_limits_and_never_returns_a_secret() {
         assert_eq!(output.code, 0, "{output:?}");
         let rule = format!("{kind} data must be larger than 0 and less than {limit} bytes");
         assert!(node.fails(&[kind, "create", "endless", "/dev/zero"]).err.contains(&rule));
-        let data = skep::base::base64::encode(&vec![0; limit]);
+        let data = skep_base::base64::encode(&vec![0; limit]);
         let refused = post(&node, &format!("/{kind}s/create"), &json!({"Name": "x", "Data": data}));
         assert!(refused.contains(&rule) && refused.ends_with("400"), "{refused}");
     }

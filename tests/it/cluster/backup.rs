@@ -2,7 +2,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use self::Outcome::{Ignored, NeedsOptions, Rebuilt, Stops, TaskWaits, TasksFail};
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};

@@ -14,7 +14,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket, sockopt,
 };
 use serde_json::Value;
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use super::mesh::CONVERGENCE_BUDGET;
 use super::{Cluster, address, task_nodes};

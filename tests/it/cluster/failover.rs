@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::{rounds, time_budget};

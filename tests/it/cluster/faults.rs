@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::rng::Rng;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::rng::Rng;
 
 use super::history::{
     Partition, ProcessWatcher, Writer, WriterResults, find_duplicate_slots, run_skep,

@@ -16,7 +16,7 @@ fn address(task: &Value, network: &str) -> String {
 
 /// Waits until the resolver of `node` gives `task` the `expected` answers to `query`.
 fn wait_answers(node: &Node, task: &Value, query: &str, expected: &[String]) {
-    let resolver = skep::host::net::Names::new(&node.data_root()).gateway;
+    let resolver = skep_host::net::Names::new(&node.data_root()).gateway;
     node.wait(&format!("{query} resolves to {expected:?}"), || {
         let mut dig = Command::new("nsenter");
         dig.args(["-t", &task_pid(task).to_string(), "-n", "dig", "+short", "+time=1", "+tries=1"]);

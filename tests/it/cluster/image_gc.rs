@@ -109,7 +109,7 @@ fn only_the_lesser_node_removes_a_loaded_image_that_both_hold() {
     let token = run(manager, "join-token -q worker");
     run(worker, &format!("join --token {token} {}", address(0)));
     cluster.wait_state(0, 1, "ready");
-    let id = |n| cluster.id(n).parse::<skep::base::id::NodeId>().unwrap();
+    let id = |n| cluster.id(n).parse::<skep_base::id::NodeId>().unwrap();
     let (lesser, greater) = if id(0) < id(1) { (manager, worker) } else { (worker, manager) };
     let load = |nodes: &[&Node], name, seed| {
         let archive = noise_archive(manager, name, seed, 0);

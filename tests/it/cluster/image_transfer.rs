@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::json;
-use skep::host::peers::{self, Endpoint, ExpectedPeer};
-use skep::host::pki::{Credentials, Trust};
-use skep::model::image::digest::Digest;
-use skep::model::protocol::peer::{
+use skep_host::peers::{self, Endpoint, ExpectedPeer};
+use skep_host::pki::{Credentials, Trust};
+use skep_model::image::digest::Digest;
+use skep_model::protocol::peer::{
     BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, Message,
 };
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use skep::model::task::{LEASE, LEASE_GRACE_SHIM, LEASE_MARGIN};
+use skep_model::task::{LEASE, LEASE_GRACE_SHIM, LEASE_MARGIN};
 
 use super::{Cluster, task_nodes};
 use crate::budgets::time_budget;

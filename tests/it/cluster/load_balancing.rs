@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sched::{CloneFlags, setns};
-use skep::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::Cluster;
 use crate::node::{Node, WAIT_TIMEOUT};

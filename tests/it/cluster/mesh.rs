@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::time_budget;

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::crash_recovery::power_cut;

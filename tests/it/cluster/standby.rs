@@ -7,7 +7,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
-use skep::model::task::{LEASE, LEASE_MARGIN};
+use skep_model::task::{LEASE, LEASE_MARGIN};
 
 use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_worker};
 use super::{Cluster, task_nodes};

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 use super::Cluster;
 use super::history::scan_live_tasks;

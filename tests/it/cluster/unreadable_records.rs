@@ -1,8 +1,8 @@
 //! Tests a worker with unreadable task records, which must rely on the leader to identify its
 //! containers.
 
-use skep::host::disk::state_file;
-use skep::model::encoding::wire::Kind;
+use skep_base::encoding::wire::Kind;
+use skep_os::disk::state_file;
 
 use super::Cluster;
 use crate::service::task_pid;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
-use skep::base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::time_budget;

@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use skep::base::collections::BTreeMap;
-use skep::host::disk::{Recovered, Wal};
-use skep::model::encoding::wire::{Entry, HardState, LogRecord};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::{Entry, HardState, LogRecord};
+use skep_os::disk::{Recovered, Wal};
 
 use super::crash::{Model, Step, open, run, snapshot_data};
 use super::mem_disk::MemDisk;
@@ -308,7 +308,7 @@ fn each_file_has_a_unique_salt() {
     let sealed = |path: &Path| path.extension().is_some_and(|it| it == "seg" || it == "snap");
     let salts: Vec<&[u8]> =
         files.iter().filter(|(path, _)| sealed(path)).map(|(_, bytes)| &bytes[16..48]).collect();
-    let different: skep::base::collections::BTreeSet<_> = salts.iter().collect();
+    let different: skep_base::collections::BTreeSet<_> = salts.iter().collect();
     assert_eq!((salts.len(), different.len()), (5, 5));
 }
 

@@ -5,10 +5,10 @@
 
 use std::path::Path;
 
-use skep::base::collections::BTreeMap;
-use skep::base::rng::Rng;
-use skep::host::disk::{LogKey, Recovered, Wal};
-use skep::model::encoding::wire::{Entry, HardState, LogRecord};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::{Entry, HardState, LogRecord};
+use skep_base::rng::Rng;
+use skep_os::disk::{LogKey, Recovered, Wal};
 
 use super::mem_disk::{Fault, MemDisk, Survival};
 
@@ -135,7 +135,7 @@ fn batch(model: &Model, rng: &mut Rng) -> Vec<LogRecord> {
     for _ in 0..=rng.below(3) {
         let record = if rng.one_in(4) {
             let term = model.hard_state.term.max(model.last.1) + rng.below(2);
-            let vote = rng.one_in(2).then(|| skep::base::id::NodeId::new(rng.next_u128()));
+            let vote = rng.one_in(2).then(|| skep_base::id::NodeId::new(rng.next_u128()));
             LogRecord::HardState(HardState { term, vote, commit: model.newest_snapshot().0 })
         } else {
             // Sometimes a newer leader replaces what was not committed.

@@ -9,9 +9,9 @@ mod crash;
 mod mem_disk;
 mod real_fs;
 
-use skep::host::disk::{LogKey, Wal, state_file};
-use skep::model::cluster::FEATURE_LEVEL;
-use skep::model::encoding::wire::{Entry, HardState, Kind, LogRecord};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire::{Entry, HardState, Kind, LogRecord};
+use skep_os::disk::{LogKey, Wal, state_file};
 
 /// A temporary directory, removed on drop.
 struct TempDir(PathBuf);

@@ -6,13 +6,13 @@ use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-use skep::host::disk::layout::{DataRoot, ExecRoot};
-use skep::host::disk::lock::RootLock;
-use skep::host::disk::wal::RESERVE_BYTES;
-use skep::host::disk::{LogKey, Wal, load_or_create_key, state_file};
-use skep::host::os::failpoint;
-use skep::host::os::failpoint::Point;
-use skep::model::encoding::wire::{Entry, HardState, Kind, LogRecord};
+use skep_base::encoding::wire::{Entry, HardState, Kind, LogRecord};
+use skep_os::disk::layout::{DataRoot, ExecRoot};
+use skep_os::disk::lock::RootLock;
+use skep_os::disk::wal::RESERVE_BYTES;
+use skep_os::disk::{LogKey, Wal, load_or_create_key, state_file};
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
 
 use super::TempDir;
 

@@ -3,10 +3,10 @@
 use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use skep::base::rng::Rng;
-use skep::host::gossip::session::SessionLayer;
-use skep::host::gossip::{AdmittedNodes, Counter, Counters, Key, Keys, Salt};
-use skep::host::os::clock::Clock;
+use skep_base::rng::Rng;
+use skep_host::gossip::session::SessionLayer;
+use skep_host::gossip::{AdmittedNodes, Counter, Counters, Key, Keys, Salt};
+use skep_os::clock::Clock;
 
 use super::{CLUSTER, GossipCluster, address, in_netns, keys, run_concurrently};
 use crate::budgets::rounds;

@@ -10,12 +10,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
-use skep::base::collections::BTreeMap;
-use skep::host::gossip::{
+use skep_base::collections::BTreeMap;
+use skep_host::gossip::{
     AdmittedNodes, Config, Counter, Gossip, Key, Keys, Member, STATE_BYTES_MAX, SetError,
     StartError, VALUE_BYTES_MAX,
 };
-use skep::host::os::clock::Clock;
+use skep_os::clock::Clock;
 
 mod hostile;
 

@@ -4,9 +4,9 @@ use std::fs;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
-use skep::base::error_chain;
-use skep::host::images::{ImageStore, RegistryConfig, host_platform};
-use skep::model::image::reference::Reference;
+use skep_base::error_chain;
+use skep_host::images::{ImageStore, RegistryConfig, host_platform};
+use skep_model::image::reference::Reference;
 
 use super::registry::Registry;
 use super::{TempDir, config, enter_private_network, run};

@@ -6,9 +6,9 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use skep::base::error_chain;
-use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
-use skep::model::image::reference::Reference;
+use skep_base::error_chain;
+use skep_host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
+use skep_model::image::reference::Reference;
 
 use super::pull::{certificates, pull};
 use super::registry::Registry;

@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use skep::base::rng::Rng;
-use skep::host::images::{ImageRecord, ImageStore, InUse};
+use skep_base::rng::Rng;
+use skep_host::images::{ImageStore, InUse};
+use skep_model::image::record::ImageRecord;
 
 use super::archive::{Tar, docker_archive, gzip, sha256};
 use super::{TempDir, open};

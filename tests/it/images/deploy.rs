@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use skep::base::collections::BTreeMap;
-use skep::host::images::ErrorKind;
-use skep::model::image::reference::Reference;
+use skep_base::collections::BTreeMap;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::reference::Reference;
 
 use super::archive::{Tar, configuration, gzip, manifest, sha256};
 use super::mock_registry::{MockRegistry, MockResponse, Request};

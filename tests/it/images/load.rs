@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::thread;
 
-use skep::host::images::LoadedName;
+use skep_model::image::report::LoadedName;
 
 use super::archive::{Tar, docker_archive, gzip, zstd};
 use super::registry::copy;

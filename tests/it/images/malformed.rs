@@ -4,7 +4,8 @@
 use std::fs;
 
 use serde_json::json;
-use skep::host::images::{ErrorKind, ImageStore, Limits, RegistryConfig, host_platform};
+use skep_host::images::{ImageStore, Limits, RegistryConfig, host_platform};
+use skep_model::host_error::ErrorKind;
 
 use super::archive::{Tar, TarHeader, configuration, docker_archive, gzip, manifest, sha256, zstd};
 use super::{TempDir, config, inventory, open};

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use serde_json::json;
-use skep::host::images::{ErrorKind, ImageStore, Mirror, RegistryConfig, host_platform};
-use skep::model::image::reference::Reference;
+use skep_host::images::{ImageStore, Mirror, RegistryConfig, host_platform};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::reference::Reference;
 
 use super::archive::{Tar, sha256};
 use super::mock_registry::{MockRegistry, MockResponse, Request};

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use skep::base::collections::BTreeMap;
+use skep_base::collections::BTreeMap;
 
 /// A received request.
 #[derive(Clone, Debug)]

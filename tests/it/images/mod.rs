@@ -34,8 +34,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep::base::collections::BTreeMap;
-use skep::host::images::{ImageStore, Limits, RegistryConfig, host_platform};
+use skep_base::collections::BTreeMap;
+use skep_host::images::{ImageStore, Limits, RegistryConfig, host_platform};
 
 /// A temporary directory, removed on drop.
 struct TempDir(PathBuf);

@@ -5,8 +5,8 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use skep::host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
-use skep::model::image::reference::Reference;
+use skep_host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
+use skep_model::image::reference::Reference;
 
 use super::connect::start_proxy;
 use super::mock_registry::{MockRegistry, MockResponse};

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::time::{Duration, SystemTime};
 
-use skep::host::images::{ImageStore, InUse, RegistryConfig, host_platform};
+use skep_host::images::{ImageStore, InUse, RegistryConfig, host_platform};
 
 use super::peers::{self, CUT, FakePeer, IMAGE, assert_complete, correct, cut_then_down};
 use super::{TempDir, config, open};
@@ -69,13 +69,13 @@ fn partial_downloads_expire_and_are_pruned() {
 
     // A running pull keeps its file.
     struct Pruning(ImageStore, FakePeer);
-    impl skep::host::images::Peer for Pruning {
+    impl skep_host::images::Peer for Pruning {
         fn name(&self) -> &str {
             "pruning"
         }
         fn open(
             &self,
-            blob: &skep::model::image::digest::Digest,
+            blob: &skep_model::image::digest::Digest,
             offset: u64,
         ) -> std::io::Result<Box<dyn std::io::Read + Send>> {
             if *blob == IMAGE.large {

@@ -7,13 +7,15 @@ use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
-use skep::base::collections::BTreeMap;
-use skep::host::images::{
-    ErrorKind, ImageError, ImageRecord, ImageStore, Peer, PeerCopies, Platform, RegistryConfig,
-    ThroughputLimits, host_platform,
+use skep_base::collections::BTreeMap;
+use skep_host::images::{
+    ImageError, ImageStore, Peer, PeerCopies, RegistryConfig, ThroughputLimits, host_platform,
 };
-use skep::model::image::digest::Digest;
-use skep::model::image::reference::Reference;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
 
 use super::archive::{Tar, configuration, docker_archive, gzip, manifest, sha256};
 use super::mock_registry::{MockRegistry, MockResponse};
@@ -184,7 +186,8 @@ fn peer_delivers_an_image_without_the_registry() {
     let mut statuses = Vec::new();
     for tag in ["1", "2"] {
         let reference = Reference::parse(&format!("{repository}:{tag}")).unwrap();
-        let progress = &mut |event: skep::host::images::PullEvent| statuses.push(event.status);
+        let progress =
+            &mut |event: skep_model::image::report::PullEvent| statuses.push(event.status);
         let cancelled = AtomicBool::new(false);
         store.pull_for_task(&reference, None, &cancelled, Some(&copies), progress).unwrap();
     }

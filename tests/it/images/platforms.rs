@@ -5,12 +5,15 @@ use std::io::Read;
 use std::path::Path;
 
 use serde_json::json;
-use skep::base::collections::BTreeMap;
-use skep::host::disk::state_file;
-use skep::host::images::{ErrorKind, Holding, ImageStore, InUse, Platform, Removed};
-use skep::model::encoding::wire::Kind;
-use skep::model::image::digest::Digest;
-use skep::model::image::reference::Reference;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_host::images::{Holding, ImageStore, InUse};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::Removed;
+use skep_os::disk::state_file;
 
 use super::archive::{Tar, docker_archive, sha256};
 use super::layouts::{Layout, MultiPlatform, digest, named, path};

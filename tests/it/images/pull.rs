@@ -1,16 +1,17 @@
 //! Pulling from a registry.
 
-use skep::host::images::PullRequest;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use serde_json::json;
-use skep::base::collections::BTreeMap;
-use skep::host::images::{
-    Credentials, ErrorKind, ImageStore, Platform, PullEvent, RegistryConfig, host_platform,
-};
-use skep::model::image::reference::Reference;
+use skep_base::collections::BTreeMap;
+use skep_host::images::PullRequest;
+use skep_host::images::{Credentials, ImageStore, RegistryConfig, host_platform};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::PullEvent;
 
 use super::archive::{Tar, configuration, gzip, manifest, sha256};
 use super::mock_registry::{MockRegistry, MockResponse};
@@ -111,7 +112,7 @@ pub(super) fn image_paths(name: &str, layers: &[Vec<u8>]) -> BTreeMap<String, Ve
 
 /// A layer that compresses to more than `bytes`.
 pub(super) fn noise_layer(bytes: u64) -> Vec<u8> {
-    let mut rng = skep::base::rng::Rng::new(bytes);
+    let mut rng = skep_base::rng::Rng::new(bytes);
     let data: Vec<u8> = (0..bytes / 8).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
     Tar::default().file("noise", &data).finish()
 }

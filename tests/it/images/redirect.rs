@@ -1,7 +1,8 @@
 //! Tests how credentials are handled across registry redirects.
 
-use skep::host::images::{Credentials, ErrorKind};
-use skep::model::image::reference::Reference;
+use skep_host::images::Credentials;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::reference::Reference;
 
 use super::archive::Tar;
 use super::mock_registry::{MockRegistry, MockResponse, Request};

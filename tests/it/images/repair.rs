@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use skep::host::images::ImageStore;
+use skep_host::images::ImageStore;
 
 use super::archive::{Tar, docker_archive, sha256};
 use super::mock_registry::{MockRegistry, MockResponse};
@@ -178,7 +178,7 @@ fn only_a_damaged_layer_is_replaced_and_its_files_stay_until_a_reboot() {
     let root = dir.path("store");
     let repairs = || {
         let mut count = 0;
-        let mut progress = |event: skep::host::images::PullEvent| {
+        let mut progress = |event: skep_model::image::report::PullEvent| {
             count += usize::from(event.status.starts_with("Repaired layer"));
         };
         open(&root).load(&archive[..], &mut progress).unwrap();

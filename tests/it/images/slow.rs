@@ -1,14 +1,14 @@
 //! Registries that send bytes slowly.
 
-use skep::host::images::PullRequest;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use skep::host::images::{ImageStore, RegistryConfig, ThroughputLimits, host_platform};
-use skep::model::image::reference::Reference;
+use skep_host::images::PullRequest;
+use skep_host::images::{ImageStore, RegistryConfig, ThroughputLimits, host_platform};
+use skep_model::image::reference::Reference;
 
 use super::archive::Tar;
 use super::mock_registry::{MockRegistry, MockResponse, Throttle};

@@ -14,11 +14,13 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::base::collections::BTreeMap;
-use skep::host::disk::state_file;
-use skep::host::images::{ErrorKind, ImageStore, InUse, Removed};
-use skep::model::encoding::wire::Kind;
-use skep::model::image::reference::Reference;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_host::images::{ImageStore, InUse};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::reference::Reference;
+use skep_model::image::report::Removed;
+use skep_os::disk::state_file;
 
 use super::archive::{Tar, docker_archive};
 use super::registry::{Registry, copy};
@@ -325,7 +327,7 @@ fn full_disk_is_reported_and_leaves_no_partial_files() {
     let root = disk.0.join("store");
     let store = open(&root);
     load(&store, &[("f", "small")], &["small:1"]);
-    let mut rng = skep::base::rng::Rng::new(7);
+    let mut rng = skep_base::rng::Rng::new(7);
     let noise: Vec<u8> = (0..500_000).flat_map(|_| rng.next_u64().to_le_bytes()).collect();
     let big = docker_archive(&[Tar::default().file("big", &noise).finish()], &["big:1"]);
     let tar = dir.path("big.tar");
@@ -363,7 +365,7 @@ fn disk_reserve_is_enforced() {
     let dir = TempDir::new();
     let mut config = super::config();
     config.limits.disk_reserve_bytes = u64::MAX / 2;
-    let platform = skep::host::images::host_platform();
+    let platform = skep_host::images::host_platform();
     let store = ImageStore::open(&dir.path("store"), platform, config).unwrap();
     let layer = Tar::default().file("f", b"x").finish();
     let error = store.load(&docker_archive(&[layer], &["a:1"])[..], &mut |_| {}).unwrap_err();

@@ -1,18 +1,18 @@
 //! Which platform a pull stores and a task uses, and which blobs the store keeps and serves.
 
-use skep::host::images::PullRequest;
 use std::fs;
 use std::io::{self, Cursor, Read};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
-use skep::base::collections::BTreeMap;
-use skep::host::images::{
-    ErrorKind, ImageStore, InUse, Peer, PeerCopies, Platform, RegistryConfig,
-};
-use skep::model::image::digest::Digest;
-use skep::model::image::reference::Reference;
+use skep_base::collections::BTreeMap;
+use skep_host::images::PullRequest;
+use skep_host::images::{ImageStore, InUse, Peer, PeerCopies, RegistryConfig};
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
 
 use super::archive::{Tar, docker_archive, gzip, sha256};
 use super::layouts::{Layout, digest, path};

@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use skep::base::collections::BTreeMap;
-use skep::host::images::ImageStore;
+use skep_base::collections::BTreeMap;
+use skep_host::images::ImageStore;
 
 use super::archive::{Tar, TarHeader, docker_archive};
 use super::{TempDir, busybox_layout, open, run};

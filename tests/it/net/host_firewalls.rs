@@ -4,8 +4,8 @@
 
 use std::process::Stdio;
 
-use skep::host::net::active_firewall;
-use skep::model::firewall::HostFirewall;
+use skep_host::net::active_firewall;
+use skep_model::firewall::HostFirewall;
 
 use super::mesh::{Node, tcp_request, two_networks, udp_request};
 use super::*;

@@ -4,13 +4,13 @@
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use skep::base::id::NodeId;
-use skep::host::dataplane::{Dataplane, DataplaneConfig};
-use skep::model::protocol::route::{
+use skep_base::id::NodeId;
+use skep_host::dataplane::{Dataplane, DataplaneConfig};
+use skep_model::protocol::route::{
     Backend, ISOLATED_TASKS_NAME, ListenKey, Listener, OverlayRoute, RouteTable, Source,
 };
-use skep::model::protocol::tunnel::MESH_PORT;
-use skep::model::service::{Protocol, PublishMode};
+use skep_model::protocol::tunnel::MESH_PORT;
+use skep_model::service::{Protocol, PublishMode};
 
 use super::*;
 use crate::budgets::time_budget;

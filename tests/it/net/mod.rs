@@ -22,13 +22,13 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep::base::collections::BTreeSet;
-use skep::base::id::{NetworkId, TaskId};
-use skep::host::net::{
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NetworkId, TaskId};
+use skep_host::net::{
     Names, Net, NetConfig, NetError, Step, TaskAddress, TaskEndpoint, TaskNet, reachable_subnets,
 };
-use skep::host::netlink::Socket;
-use skep::model::network::{Connectivity, Subnet};
+use skep_host::netlink::Socket;
+use skep_model::network::{Connectivity, Subnet};
 
 /// Connect timeout. Allowed connections complete much sooner. Each dropped one costs the test this
 /// long.

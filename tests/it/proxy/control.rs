@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use nix::sys::signal::{Signal, kill};
-use skep::base::id::NetworkId;
-use skep::host::dataplane::DataplaneError;
-use skep::host::os::seqpacket::{Channel, ControlError, Deadline};
-use skep::model::protocol::control::parts::changes;
-use skep::model::protocol::control::{Hello, Message, PortFault, RefusalReason, Shutdown};
-use skep::model::protocol::route::OverlayRoute;
+use skep_base::id::NetworkId;
+use skep_host::dataplane::DataplaneError;
+use skep_model::protocol::control::parts::changes;
+use skep_model::protocol::control::{Hello, Message, PortFault, RefusalReason, Shutdown};
+use skep_model::protocol::route::OverlayRoute;
+use skep_os::seqpacket::{Channel, ControlError, Deadline};
 
 use super::*;
 

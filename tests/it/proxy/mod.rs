@@ -14,11 +14,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use skep::base::id::TaskId;
-use skep::host::dataplane::{Dataplane, DataplaneConfig};
-use skep::model::protocol::control::Applied;
-use skep::model::protocol::route::{Backend, ListenKey, Listener, RouteTable, Source};
-use skep::model::service::{Protocol, PublishMode};
+use skep_base::id::TaskId;
+use skep_host::dataplane::{Dataplane, DataplaneConfig};
+use skep_model::protocol::control::Applied;
+use skep_model::protocol::route::{Backend, ListenKey, Listener, RouteTable, Source};
+use skep_model::service::{Protocol, PublishMode};
 
 /// A timeout that a working host never reaches.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 
-use skep::base::rng::Rng;
+use skep_base::rng::Rng;
 
 use super::*;
 

@@ -4,8 +4,8 @@
 //! files under `/data`. Capability mask `a80425fb` is Docker's default, and `200000` is
 //! `CAP_SYS_ADMIN`. An exit code of 128 + N means that signal N killed the process.
 
-use skep::host::runtime::volume::Volumes;
-use skep::model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit};
+use skep_host::runtime::volume::Volumes;
+use skep_model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit};
 
 use super::{RuntimeFixture, strings, task};
 

@@ -5,10 +5,10 @@
 
 use std::process::{Command, ExitStatus, Stdio};
 
-use skep::base::rng::Rng;
-use skep::host::os::failpoint;
-use skep::host::os::failpoint::Point;
-use skep::host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfig};
+use skep_base::rng::Rng;
+use skep_host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfig};
+use skep_os::failpoint;
+use skep_os::failpoint::Point;
 
 use super::{RuntimeFixture, task, wait_until};
 
@@ -104,7 +104,7 @@ fn helper_process() {
     fixture.runtime = None;
 }
 
-fn inputs(fixture: &RuntimeFixture) -> skep::host::runtime::ContainerInputs {
+fn inputs(fixture: &RuntimeFixture) -> skep_host::runtime::ContainerInputs {
     let mut inputs = fixture.shell("cat /data/file; exit 3");
     if std::env::var(HELPER_ENV).is_ok_and(|job| job.ends_with("\nrun-once")) {
         return inputs;
@@ -113,7 +113,7 @@ fn inputs(fixture: &RuntimeFixture) -> skep::host::runtime::ContainerInputs {
     inputs
 }
 
-fn run_lifecycle(fixture: &RuntimeFixture, task: skep::base::id::TaskId) {
+fn run_lifecycle(fixture: &RuntimeFixture, task: skep_base::id::TaskId) {
     assert_eq!(fixture.run(task, &inputs(fixture)).code, 3);
     fixture.runtime().clean(task).unwrap();
     if !std::env::var(HELPER_ENV).unwrap().ends_with("run-once") {

@@ -4,8 +4,8 @@
 use std::fs;
 use std::process::Command;
 
-use skep::host::runtime::ProbeResult;
-use skep::model::protocol::peer::ExecRequest;
+use skep_host::runtime::ProbeResult;
+use skep_model::protocol::peer::ExecRequest;
 
 use super::{RuntimeFixture, TIMEOUT, strings, task};
 use crate::node::run_checked;

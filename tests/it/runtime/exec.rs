@@ -1,7 +1,7 @@
 //! Tests `exec` in a real container. Status 128 + N means that signal N killed the process.
 //! `web` is an unprivileged user of the test image.
 
-use skep::model::protocol::peer::ExecRequest;
+use skep_model::protocol::peer::ExecRequest;
 
 use super::{RuntimeFixture, TIMEOUT, strings, task};
 

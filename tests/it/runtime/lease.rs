@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
-use skep::base::time::Span;
-use skep::host::runtime::{ContainerInputs, DiscoveredState};
-use skep::model::lease::ShimLease;
+use skep_base::time::Span;
+use skep_host::runtime::{ContainerInputs, DiscoveredState};
+use skep_model::lease::ShimLease;
 
 use super::{RuntimeFixture, task, wait_until};
 

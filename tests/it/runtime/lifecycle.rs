@@ -3,9 +3,9 @@
 //! Scripts print `ready` once their signal trap is set, and wait for the test to create `/go`.
 //! `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is SIGKILL.
 
-use skep::base::collections::BTreeSet;
-use skep::base::id::TaskId;
-use skep::host::runtime::DiscoveredState;
+use skep_base::collections::BTreeSet;
+use skep_base::id::TaskId;
+use skep_host::runtime::DiscoveredState;
 
 use super::{RuntimeFixture, task, wait_until};
 

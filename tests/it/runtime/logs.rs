@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use skep::host::runtime::logs::{LogNext, LogQuery};
-use skep::model::service::LogDriver;
+use skep_host::runtime::logs::{LogNext, LogQuery};
+use skep_model::service::LogDriver;
 
 use super::{RuntimeFixture, task};
 
@@ -103,15 +103,15 @@ fn full_disk_does_not_block_the_container() {
         touch /go/printed; while [ ! -e /go/on ]; do sleep 0.05; done; echo back again; \
         while [ ! -e /go/end ]; do sleep 0.05; done";
     let mut inputs = fixture.shell(script);
-    inputs.container.mounts = vec![skep::model::service::Mount {
+    inputs.container.mounts = vec![skep_model::service::Mount {
         create_source: false,
         tmpfs_options: Vec::new(),
         driver_options: Default::default(),
         target: "/go".into(),
         read_only: false,
-        kind: skep::model::service::MountKind::Bind {
+        kind: skep_model::service::MountKind::Bind {
             source: sync_dir.to_str().unwrap().into(),
-            propagation: skep::model::service::Propagation::Rprivate,
+            propagation: skep_model::service::Propagation::Rprivate,
             non_recursive: false,
         },
     }];

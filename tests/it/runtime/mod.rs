@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use skep::base::id::TaskId;
-use skep::base::time::Span;
-use skep::host::runtime::{
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_host::runtime::{
     ContainerInputs, DiscoveredState, DiscoveredTask, ExitRecord, ImageView, Runtime,
     RuntimeConfig, RuntimeError,
 };
-use skep::model::service::ContainerSpec;
+use skep_model::service::ContainerSpec;
 
 mod bundle;
 mod crash;

@@ -5,10 +5,10 @@ use std::process::{Child, Command};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::Pid;
-use skep::base::collections::BTreeMap;
-use skep::host::runtime::ProbeResult;
-use skep::model::protocol::peer::ExecRequest;
-use skep::model::service::{Confinement, ContainerOptions, Device, Mount, MountKind};
+use skep_base::collections::BTreeMap;
+use skep_host::runtime::ProbeResult;
+use skep_model::protocol::peer::ExecRequest;
+use skep_model::service::{Confinement, ContainerOptions, Device, Mount, MountKind};
 
 use super::{RuntimeFixture, TIMEOUT, processes, shim_pid, strings, task, wait_until};
 

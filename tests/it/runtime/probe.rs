@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skep::host::runtime::ProbeResult;
+use skep_host::runtime::ProbeResult;
 
 use super::{RuntimeFixture, TIMEOUT, processes, strings, task, wait_until};
 

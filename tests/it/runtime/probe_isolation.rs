@@ -16,8 +16,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
-use skep::host::runtime::{ContainerInputs, ProbeResult};
-use skep::model::service::{Confinement, Mount, MountKind, Propagation, Ulimit};
+use skep_host::runtime::{ContainerInputs, ProbeResult};
+use skep_model::service::{Confinement, Mount, MountKind, Propagation, Ulimit};
 
 use super::{RuntimeFixture, TIMEOUT, processes, strings, task, wait_until};
 

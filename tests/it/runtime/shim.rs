@@ -12,8 +12,8 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr, connect, recv, send, socket,
 };
 use nix::unistd::Pid;
-use skep::base::time::Span;
-use skep::host::runtime::DiscoveredState;
+use skep_base::time::Span;
+use skep_host::runtime::DiscoveredState;
 
 use super::stuck::has_exited;
 use super::{RuntimeFixture, shim_pid, task, wait_until};

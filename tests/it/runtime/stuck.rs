@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep::host::runtime::DiscoveredState;
+use skep_host::runtime::DiscoveredState;
 
 use super::{RuntimeFixture, TIMEOUT, shim_pid, task, wait_until};
 use crate::budgets::time_budget;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use nix::mount::{MsFlags, mount, umount};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
-use skep::host::os::mount_table;
-use skep::host::runtime::ContainerInputs;
-use skep::model::service::{Labels, Mount, MountKind};
+use skep_host::runtime::ContainerInputs;
+use skep_model::service::{Labels, Mount, MountKind};
+use skep_os::mount_table;
 
 use super::{RuntimeFixture, task, wait_until};
 

@@ -7,9 +7,11 @@
     reason = "libFuzzer passes a raw pointer, and has no argument for the target"
 )]
 
+mod targets;
+
 use std::sync::LazyLock;
 
-use skep::fuzz::{TARGETS, Target};
+use targets::{TARGETS, Target};
 
 static TARGET: LazyLock<Target> = LazyLock::new(|| {
     let name = std::env::var("FUZZ_TARGET").expect("FUZZ_TARGET is set");

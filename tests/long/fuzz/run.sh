@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fuzzes skep's own parsers (src/fuzz.rs) with libFuzzer, each for FUZZ_SECONDS (default 60).
+# Fuzzes skep's own parsers (targets.rs) with libFuzzer, each for FUZZ_SECONDS (default 60).
 #   usage: sudo tests/long/fuzz/run.sh [TARGET…]    (default: every directory in tests/data/fuzz)
 #
 # An input fails if it causes a panic or an overflow, takes over 2 s, or needs over 512 MB of memory or 2 GB of
@@ -24,7 +24,7 @@ build() {
   # The dev profile keeps the overflow checks and debug assertions.
   RUSTFLAGS="${flags[*]} -C link-arg=$libfuzzer -C link-arg=-lstdc++ -C link-arg=-lc -C link-arg=-lm" CARGO_TARGET_DIR=$out \
     CARGO_PROFILE_DEV_OPT_LEVEL=1 CARGO_PROFILE_DEV_DEBUG=0 \
-    cargo build --quiet --locked --package skep --features fuzzing --example fuzz
+    cargo build --quiet --locked --package skep --example fuzz
 }
 
 # Writes every golden message, sample Compose file and service spec into the directory $1.

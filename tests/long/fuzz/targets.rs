@@ -9,49 +9,48 @@ use std::io;
 use std::path::Path;
 
 use serde_json::json;
-
-use crate::api::convert::{service, service_request};
-use crate::api::version::API_VERSION;
-use crate::archive::{self, TarStream};
-use crate::base::time::Wall;
-use crate::base::{duration, text_file, units};
-use crate::cli::output::template::Template;
-use crate::compose::load::{Options, load};
-use crate::compose::print::{Format, print};
-use crate::compose::project::Files;
-use crate::compose::translate::translate;
-use crate::host::transfer::{FrameReader, write_frame};
-use crate::logic::manager::io::View;
-use crate::logic::manager::wire as manager_wire;
-use crate::logic::restore::{self, LocalState};
-use crate::logic::store::Store;
-use crate::logic::{codec, raft, template};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::wire;
-use crate::model::engine::project_backup::Manifest;
-use crate::model::image::reference::Reference;
-use crate::model::network::Subnet;
-use crate::model::node::Node;
-use crate::model::project_record::ProjectRecord;
-use crate::model::protocol::{arp, control, peer, relay, tunnel};
-use crate::model::security::join_token::JoinToken;
-use crate::model::service::Schedule;
+use skep_api::convert::{service, service_request};
+use skep_api::version::API_VERSION;
+use skep_archive::TarStream;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire;
+use skep_base::time::Wall;
+use skep_base::{duration, text_file, units};
+use skep_cli::output::template::Template;
+use skep_compose::load::{Options, load};
+use skep_compose::print::{Format, print};
+use skep_compose::project::Files;
+use skep_compose::translate::translate;
+use skep_logic::manager::io::View;
+use skep_logic::manager::wire as manager_wire;
+use skep_logic::restore::{self, LocalState};
+use skep_logic::store::Store;
+use skep_logic::{codec, template};
+use skep_model::engine::project_backup::Manifest;
+use skep_model::image::reference::Reference;
+use skep_model::network::Subnet;
+use skep_model::node::Node;
+use skep_model::project_record::ProjectRecord;
+use skep_model::protocol::{arp, control, peer, relay, tunnel};
+use skep_model::security::join_token::JoinToken;
+use skep_model::service::Schedule;
+use skep_transfer::{FrameReader, write_frame};
 
 /// A function that checks one input.
-pub type Target = fn(&[u8]);
+pub(crate) type Target = fn(&[u8]);
 
 /// All targets. Each name is also a directory of `tests/data/fuzz/`.
-pub const TARGETS: &[(&str, Target)] = &[
+pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("arp", arp),
     ("backup", backup),
     ("compose", compose),
-    ("config", crate::daemon::config::fuzz::config),
+    ("config", skep_daemon::config::fuzz::config),
     ("dns", dns),
-    ("gossip", crate::host::gossip::fuzz::gossip),
-    ("http", crate::api::front::fuzz::http),
+    ("gossip", skep_host::gossip::fuzz::gossip),
+    ("http", skep_api::front::fuzz::http),
     ("json", json),
     ("manifest", manifest),
-    ("message", crate::cli::fuzz_message),
+    ("message", skep_cli::fuzz_message),
     ("rpc", rpc),
     ("tar", tar),
     ("template", templates),
@@ -87,7 +86,7 @@ fn manifest(bytes: &[u8]) {
 
 /// The header of a backup, and the snapshot that it encrypts.
 fn backup(bytes: &[u8]) {
-    crate::cli::fuzz_backup_header(bytes);
+    skep_cli::fuzz_backup_header(bytes);
     let Ok(mut store) = Store::restore(bytes) else { return };
     let (Some(cluster), Some(node)) = (store.cluster().cloned(), store.nodes().next()) else {
         return;
@@ -116,11 +115,7 @@ fn compose(bytes: &[u8]) {
     let options = Options { working_directory: "/p".into(), ..Options::default() };
     match load(&options, &Project(bytes)) {
         (Some(project), _) => {
-            black_box(translate(
-                &project,
-                &Project(bytes),
-                crate::compose::stack::Defaults::Compose,
-            ));
+            black_box(translate(&project, &Project(bytes), skep_compose::stack::Defaults::Compose));
             black_box(print(project, Format::Yaml, true));
         }
         (None, diagnostics) => assert!(!diagnostics.errors.is_empty(), "refused without a reason"),
@@ -129,9 +124,9 @@ fn compose(bytes: &[u8]) {
 
 /// Unicast and multicast DNS.
 fn dns(packet: &[u8]) {
-    black_box(crate::host::dns::message::parse_response(packet));
-    black_box(crate::host::dns::message::parse_reply(packet, &packet[..packet.len() / 2]));
-    crate::proxy::fuzz_dns(packet);
+    black_box(skep_host::dns::message::parse_response(packet));
+    black_box(skep_host::dns::message::parse_reply(packet, &packet[..packet.len() / 2]));
+    skep_proxy::fuzz_dns(packet);
 }
 
 /// A service spec of the API. A client must be able to send back what it reads.
@@ -160,7 +155,7 @@ fn rpc(bytes: &[u8]) {
         manager_wire::decode_mesh(bytes).is_ok(),
         manager_wire::decode_report(bytes).is_ok(),
         manager_wire::decode_description(bytes).is_ok(),
-        raft::codec::decode_message(bytes).is_ok(),
+        skep_raft::codec::decode_message(bytes).is_ok(),
         codec::decode_entry(bytes).is_ok(),
         LocalState::decode(bytes).is_ok(),
         ProjectRecord::decode(bytes).is_ok(),
@@ -181,7 +176,7 @@ fn tar(bytes: &[u8]) {
     while let Ok(Some(entry)) = layer.next_entry() {
         black_box(entry);
     }
-    black_box(archive::copy_backup(&mut &bytes[..], &mut io::sink()).is_ok());
+    black_box(skep_archive::copy_backup(&mut &bytes[..], &mut io::sink()).is_ok());
 }
 
 /// The templates in service specs, and those of `--format`.

@@ -29,10 +29,10 @@ names=() tests=() expected=()
 while IFS= read -r name; do
   case $name in '' | '#'*) continue ;; esac
   IFS= read -r test && IFS= read -r file && IFS= read -r old && IFS= read -r new && IFS= read -r expect
-  replace "$work/tree/$file" "$old" "${new//BUG/crate::has_bug(${#names[@]})}"
+  replace "$work/tree/$file" "$old" "${new//BUG/skep_base::has_bug(${#names[@]})}"
   names+=("$name") tests+=("$test") expected+=("$expect")
 done <tests/data/sim/sabotage.txt
-cat >>"$work/tree/src/core/lib.rs" <<'EOF'
+cat >>"$work/tree/src/base/lib.rs" <<'EOF'
 
 /// Whether the bug with this number is enabled.
 #[must_use]

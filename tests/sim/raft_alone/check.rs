@@ -1,8 +1,8 @@
 //! Raft invariants, checked after every event.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::NodeId;
-use skep::logic::raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Payload, Snapshot};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Payload, Snapshot};
 
 use crate::disk::Disk;
 

@@ -3,9 +3,9 @@
 //! Unlike the operator, this scenario also sends requests to deposed leaders, changes the
 //! membership of an unhealthy cluster, and adds removed members again with their old logs.
 
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::raft::io::{Input, MemberChange};
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_raft::io::{Input, MemberChange};
 
 use super::{Event, World};
 use crate::faults::count;

@@ -1,7 +1,7 @@
 //! Measures election latency and spurious elections. Run by `tests/bench/election.sh`.
 
-use skep::base::rng::Rng;
-use skep::base::time::Span;
+use skep_base::rng::Rng;
+use skep_base::time::Span;
 
 use super::World;
 use crate::net::{LAN, LinkQuality};

@@ -1,9 +1,9 @@
 //! Event handling for the Raft-only simulation: messages, faults, crashes and restarts.
 
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
-use skep::logic::raft::Raft;
-use skep::logic::raft::io::{Body, Entry, Input, Members, Message, Write};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_raft::Raft;
+use skep_raft::io::{Body, Entry, Input, Members, Message, Write};
 
 use super::check::{
     invariant_messages_are_bounded, invariant_persist_before_responding, invariant_term_is_durable,

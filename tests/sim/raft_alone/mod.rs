@@ -7,10 +7,10 @@ mod events;
 mod node;
 mod operator;
 
-use skep::base::id::{NodeId, RequestId};
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::raft::io::{Input, Members, Output, Ticket};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_raft::io::{Input, Members, Output, Ticket};
 
 pub(crate) use self::check::invariant_persist_before_responding;
 use self::check::{AppliedState, InvariantChecker};
@@ -32,7 +32,7 @@ const CONVERGENCE_TIMEOUT: Span = Span::from_secs(60);
 const EVENTS_MAX: u64 = 3_000_000;
 
 enum NodeEvent {
-    Message(NodeId, Box<skep::logic::raft::io::Message>),
+    Message(NodeId, Box<skep_raft::io::Message>),
     DiskDone,
     DiskRefused(Ticket),
 }
@@ -308,7 +308,7 @@ impl World {
     fn invariant_reads_are_answered(&mut self) {
         // The leader ignores the reads of a removed member. Their timeout grows after late messages.
         if self.nodes.iter().any(|node| !node.reads.is_empty()) {
-            self.run_until(self.now + skep::logic::jitter::MARGIN_MAX);
+            self.run_until(self.now + skep_base::jitter::MARGIN_MAX);
         }
         for node in &self.nodes {
             assert!(node.reads.is_empty(), "invariant_reads_are_answered: {:?}", node.reads);

@@ -1,11 +1,11 @@
 //! A simulated Raft member: its state machine, disk, clock and applied state.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::{NodeId, RequestId};
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::raft::Raft;
-use skep::logic::raft::io::{Config, Output, Timing, Write};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_raft::Raft;
+use skep_raft::io::{Config, Output, Timing, Write};
 
 use super::check::AppliedState;
 use crate::clock::Clock;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use skep::base::id::RequestId;
-use skep::base::time::Span;
-use skep::logic::raft::Raft;
-use skep::logic::raft::io::{MemberChange, Members};
+use skep_base::id::RequestId;
+use skep_base::time::Span;
+use skep_raft::Raft;
+use skep_raft::io::{MemberChange, Members};
 
 use super::{Event, World};
 use crate::faults::count;

@@ -4,9 +4,9 @@
 //! A disk fails only while the current data on it has its generation. Between a copy's first write
 //! and the leader's answer, nothing outside that disk identifies the copy.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
 
 use super::data_user::VOLUMES;
 use super::runtime::SimRuntime;

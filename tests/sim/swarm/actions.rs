@@ -1,8 +1,8 @@
 //! Simulates worker actions on containers, and container exits, leases and health probes.
 
-use skep::base::id::TaskId;
-use skep::base::time::Time;
-use skep::logic::worker::io::{self as wio, Action};
+use skep_base::id::TaskId;
+use skep_base::time::Time;
+use skep_logic::worker::io::{self as wio, Action};
 
 use super::outputs::action_fail_point;
 use super::runtime::Behavior;
@@ -64,7 +64,7 @@ impl World {
             let input = Box::new(wio::Input::ActionFinished { task, outcome });
             let incarnation = self.machines[machine].incarnation;
             self.schedule(
-                skep::base::time::Span(1),
+                skep_base::time::Span(1),
                 Event::Machine(machine, incarnation, MachineEvent::Worker(input)),
             );
         }
@@ -196,7 +196,7 @@ impl World {
             self.update_running(machine);
             let incarnation = self.machines[machine].incarnation;
             let input = Box::new(wio::Input::Exited { task, exit });
-            let wait = skep::base::time::Span(1);
+            let wait = skep_base::time::Span(1);
             self.schedule(wait, Event::Machine(machine, incarnation, MachineEvent::Worker(input)));
         }
     }

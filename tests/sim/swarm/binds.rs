@@ -1,7 +1,7 @@
 //! What happens only to bind sources: unrelated files appear at their path on other nodes, and
 //! nodes set superseded copies aside.
 
-use skep::model::volume::is_bind;
+use skep_model::volume::is_bind;
 
 use super::World;
 use super::volume_disk::DataWrite;

@@ -1,13 +1,13 @@
 //! Node certificates as plain data: issuance, renewal, role changes and the TLS handshake's check.
 
-use skep::base::time::{Span, Wall};
-use skep::logic::manager::Manager;
-use skep::logic::node::io::Input;
-use skep::logic::security::admission;
-use skep::logic::security::trust::TrustRecord;
-use skep::model::node::Role;
-use skep::model::protocol::peer::CertificateId;
-use skep::model::security::join_token::RootDigest;
+use skep_base::time::{Span, Wall};
+use skep_logic::manager::Manager;
+use skep_logic::node::io::Input;
+use skep_logic::security::admission;
+use skep_logic::security::trust::TrustRecord;
+use skep_model::node::Role;
+use skep_model::protocol::peer::CertificateId;
+use skep_model::security::join_token::RootDigest;
 
 use super::joins::Caller;
 use super::{MachineEvent, World};

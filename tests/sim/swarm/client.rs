@@ -1,12 +1,12 @@
 //! Simulated clients and the invariants on their responses. A client has one request in flight. On
 //! timeout it retries at another manager with the same request id.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, RequestId};
-use skep::base::rng::Rng;
-use skep::base::time::Span;
-use skep::logic::manager::io::{Command, CommandError, Reply, View};
-use skep::logic::store::ApplyResult;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::rng::Rng;
+use skep_base::time::Span;
+use skep_logic::manager::io::{Command, CommandError, Reply, View};
+use skep_logic::store::ApplyResult;
 
 use super::commands::Waiter;
 use super::reference::ReferenceState;

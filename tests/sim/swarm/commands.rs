@@ -1,9 +1,9 @@
 //! Carries commands from clients to managers and from there to the leader, and their results back.
 
-use skep::base::id::{NodeId, RequestId};
-use skep::base::time::Span;
-use skep::logic::manager::io::Command;
-use skep::logic::node::io::{CommandResult, Input};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Span;
+use skep_logic::manager::io::Command;
+use skep_logic::node::io::{CommandResult, Input};
 
 use super::joins::Caller;
 use super::{Event, MachineEvent, World};

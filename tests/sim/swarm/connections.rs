@@ -3,14 +3,14 @@
 
 use std::collections::VecDeque;
 
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
-use skep::logic::dispatcher::io::{SessionId, SessionRequest};
-use skep::logic::failure_detector::{PING_INTERVAL, SESSION_TIMEOUT};
-use skep::logic::manager::io::{Assignments, Report};
-use skep::logic::worker_session::LeaderMessage;
-use skep::model::node::NodeDescription;
-use skep::model::protocol::peer::CloseReason;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_logic::dispatcher::io::{SessionId, SessionRequest};
+use skep_logic::failure_detector::{PING_INTERVAL, SESSION_TIMEOUT};
+use skep_logic::manager::io::{Assignments, Report};
+use skep_logic::worker_session::LeaderMessage;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::peer::CloseReason;
 
 use super::{Event, World};
 

@@ -3,13 +3,13 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NetworkId, NodeId, TaskId};
-use skep::base::time::Span;
-use skep::model::node::Node;
-use skep::model::protocol::route::{Backend, ListenKey, OverlayKey, OverlayRoute};
-use skep::model::service::{Mode, Port, PublishMode, Service, UpdateState};
-use skep::model::task::{Task, TaskState};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_base::time::Span;
+use skep_model::node::Node;
+use skep_model::protocol::route::{Backend, ListenKey, OverlayKey, OverlayRoute};
+use skep_model::service::{Mode, Port, PublishMode, Service, UpdateState};
+use skep_model::task::{Task, TaskState};
 
 use super::World;
 
@@ -52,12 +52,12 @@ impl World {
         let members = manager.raft().members();
         members.learners.is_empty()
             && self.machines.iter().all(|machine| {
-                let same = |manager: &skep::logic::manager::Manager| {
+                let same = |manager: &skep_logic::manager::Manager| {
                     manager.store().index() == self.reference.store.index()
                 };
                 let node = self.reference.store.node(machine.id);
                 let desired =
-                    node.is_some_and(|node| node.spec.role == skep::model::node::Role::Manager);
+                    node.is_some_and(|node| node.spec.role == skep_model::node::Role::Manager);
                 desired == members.voters.contains(&machine.id)
                     && desired == machine.manager().is_some()
                     && machine.manager().is_none_or(same)
@@ -299,15 +299,15 @@ impl World {
             self.clients.iter().map(|it| it.current.is_some()).collect::<Vec<_>>()
         );
         for (n, it) in self.machines.iter().enumerate() {
-            let raft = it.manager().map(skep::logic::manager::Manager::raft);
+            let raft = it.manager().map(skep_logic::manager::Manager::raft);
             text += &format!(
                 "{n} {} up {} leader {} term {:?} members {:?} index {:?} joined {} session {} \
                  truncated {} containers {}\n",
                 it.id,
                 it.is_up(),
                 it.is_leader(),
-                raft.map(skep::logic::raft::Raft::term),
-                raft.map(skep::logic::raft::Raft::members),
+                raft.map(skep_raft::Raft::term),
+                raft.map(skep_raft::Raft::members),
                 it.manager().map(|manager| manager.store().index()),
                 it.has_joined(),
                 it.has_session(),

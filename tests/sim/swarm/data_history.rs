@@ -21,15 +21,15 @@
 //!   nothing to learn from, and the next task decides which copy is current. A merge may return to
 //!   that data unless the user has chosen a copy since, and must then hold its services.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, RequestId, TaskId};
-use skep::base::time::{Span, Time};
-use skep::logic::manager::io::Command;
-use skep::logic::restore::hold_reason;
-use skep::logic::store::{ApplyResult, Store};
-use skep::model::volume::ClaimCommand;
-use skep::model::volume_copy::{Claims, Stamp};
-use skep::model::volume_move::VolumeMove;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_logic::manager::io::Command;
+use skep_logic::restore::hold_reason;
+use skep_logic::store::{ApplyResult, Store};
+use skep_model::volume::ClaimCommand;
+use skep_model::volume_copy::{Claims, Stamp};
+use skep_model::volume_move::VolumeMove;
 
 use super::World;
 use super::volume_disk::{DataWrite, VolumeCopy};

@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use skep::logic::manager::io::Command;
-use skep::logic::restore::hold_reason;
-use skep::model::node::{Availability, NodeSpec};
-use skep::model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
-use skep::model::volume::ClaimCommand;
-use skep::model::volume_move::{Phase, VolumeMove};
+use skep_logic::manager::io::Command;
+use skep_logic::restore::hold_reason;
+use skep_model::node::{Availability, NodeSpec};
+use skep_model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
+use skep_model::volume::ClaimCommand;
+use skep_model::volume_move::{Phase, VolumeMove};
 
 use super::World;
 use super::deploys::Refused;

@@ -1,16 +1,16 @@
 //! `compose up` and `compose down`. The production planner decides, and the user sends its commands
 //! one by one, as the CLI does.
 
-use skep::base::id::NodeId;
-use skep::logic::data::Catalog;
-use skep::logic::data::deploy::{Planner, Statuses};
-use skep::logic::manager::io::Command;
-use skep::logic::restore;
-use skep::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use skep::model::engine::volume::{DataStamp, DataStatus};
-use skep::model::local_data::LABEL_NAMESPACE;
-use skep::model::service::{Mount, ServiceSpec};
-use skep::model::volume::{ClaimCommand, is_bind};
+use skep_base::id::NodeId;
+use skep_logic::data::Catalog;
+use skep_logic::data::deploy::{Planner, Statuses};
+use skep_logic::manager::io::Command;
+use skep_logic::restore;
+use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
+use skep_model::engine::volume::{DataStamp, DataStatus};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::service::{Mount, ServiceSpec};
+use skep_model::volume::{ClaimCommand, is_bind};
 
 use super::World;
 use super::volumes::{compose_labels, declared_path};

@@ -1,9 +1,9 @@
 //! What hosts learn about each other outside sessions: the leader's address, gossip and kernel
 //! probes. All of it is derived from the state of the network.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
 
 use super::{MachineEvent, World};
 

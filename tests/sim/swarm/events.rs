@@ -1,15 +1,15 @@
 //! Event handling for the swarm simulation: messages, faults, crashes and restarts.
 
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time, Wall};
-use skep::logic::dispatcher::io as dio;
-use skep::logic::manager::io as mio;
-use skep::logic::node::Node;
-use skep::logic::node::io::Input;
-use skep::logic::raft::io::Members;
-use skep::logic::worker_session as sio;
-use skep::model::cluster::BootstrapOptions;
-use skep::model::node::Role;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time, Wall};
+use skep_logic::dispatcher::io as dio;
+use skep_logic::manager::io as mio;
+use skep_logic::node::Node;
+use skep_logic::node::io::Input;
+use skep_logic::worker_session as sio;
+use skep_model::cluster::BootstrapOptions;
+use skep_model::node::Role;
+use skep_raft::io::Members;
 
 use super::certificates::Credentials;
 use super::connections::Side;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use skep::base::time::{Span, Time};
+use skep_base::time::{Span, Time};
 
 use super::{FAIL_POINTS, run};
 use crate::faults::{FailPoint, Fault};

@@ -1,16 +1,16 @@
 //! Secrets, configs, registry credentials and autolock: their workload and invariants.
 
-use skep::base::collections::BTreeSet;
-use skep::base::id::NodeId;
-use skep::logic::manager::io::{Assignments, Command, Payload};
-use skep::logic::security::autolock::stored_key;
-use skep::logic::worker::io::Prepare;
-use skep::model::cluster::FEATURE_LEVEL;
-use skep::model::payload::FileRef;
-use skep::model::protocol::delivery::Key;
-use skep::model::security::registry_auth;
-use skep::model::service::ContainerSpec;
-use skep::model::task::Task;
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::NodeId;
+use skep_logic::manager::io::{Assignments, Command, Payload};
+use skep_logic::security::autolock::stored_key;
+use skep_logic::worker::io::Prepare;
+use skep_model::payload::FileRef;
+use skep_model::protocol::delivery::Key;
+use skep_model::security::registry_auth;
+use skep_model::service::ContainerSpec;
+use skep_model::task::Task;
 
 use super::World;
 use super::machine::Machine;

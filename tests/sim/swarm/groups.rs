@@ -1,14 +1,14 @@
 //! Services that share a network with a fixed address, and a scheduled job.
 
-use skep::base::time::Wall;
-use skep::logic::manager::io::Command;
-use skep::logic::store::Store;
-use skep::model::network::NetworkSpec;
-use skep::model::service::sharing::Share;
-use skep::model::service::{
+use skep_base::time::Wall;
+use skep_logic::manager::io::Command;
+use skep_logic::store::Store;
+use skep_model::network::NetworkSpec;
+use skep_model::service::sharing::Share;
+use skep_model::service::{
     Mode, NetworkAttachment, OnDisconnect, RestartCondition, Schedule, Service,
 };
-use skep::model::task::Task;
+use skep_model::task::Task;
 
 use super::workload::{spec, update};
 use super::{World, volumes};

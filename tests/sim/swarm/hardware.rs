@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use skep::base::id::NodeId;
-use skep::model::node::Platform;
-use skep::model::service::{Device, Service, TaskSpec};
-use skep::model::volume_move::EPOCH_SHIFT;
+use skep_base::id::NodeId;
+use skep_model::node::Platform;
+use skep_model::service::{Device, Service, TaskSpec};
+use skep_model::volume_move::EPOCH_SHIFT;
 
 use super::World;
 

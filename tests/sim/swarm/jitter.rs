@@ -2,14 +2,14 @@
 //! minutes after the fault has ended, they replace a dead leader as fast as before it. Until then,
 //! they replace it within [`SLOW_FAILOVER_MAX`].
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::RequestId;
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::jitter::WINDOW;
-use skep::logic::manager::io::Command;
-use skep::logic::node::io::CommandResult;
-use skep::logic::node::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::RequestId;
+use skep_base::jitter::WINDOW;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_logic::manager::io::Command;
+use skep_logic::node::io::CommandResult;
+use skep_logic::node::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 
 use super::commands::Waiter;
 use super::{Event, MachineEvent, Scenario, World};

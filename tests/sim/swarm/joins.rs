@@ -1,11 +1,11 @@
 //! Joins through the production admission rules, with wrong secrets, lost responses and retries.
 
-use skep::base::id::{NodeId, RequestId};
-use skep::base::time::Span;
-use skep::logic::node::io::Input;
-use skep::logic::security::admission::{self, Candidate};
-use skep::model::node::{Availability, Role};
-use skep::model::protocol::peer::{ManagerAddress, Refusal};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::Span;
+use skep_logic::node::io::Input;
+use skep_logic::security::admission::{self, Candidate};
+use skep_model::node::{Availability, Role};
+use skep_model::protocol::peer::{ManagerAddress, Refusal};
 
 use super::certificates::Credentials;
 use super::{MachineEvent, World};

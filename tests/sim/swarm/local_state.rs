@@ -1,7 +1,7 @@
 //! The RPC with which a leader reads the tasks of a node that may be ahead of its store.
 
-use skep::logic::manager::io as mio;
-use skep::logic::restore::ReturningNode;
+use skep_logic::manager::io as mio;
+use skep_logic::restore::ReturningNode;
 
 use super::joins::Caller;
 use super::{MachineEvent, World};

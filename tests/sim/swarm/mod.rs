@@ -43,17 +43,17 @@ mod workload;
 
 use std::collections::VecDeque;
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, RequestId, TaskId};
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::manager::io as mio;
-use skep::logic::node::io::{CommandResult, Input};
-use skep::logic::raft::io::{Message, Ticket, Write};
-use skep::logic::restore::ReturningNode;
-use skep::logic::volume_moves;
-use skep::logic::worker::io as wio;
-use skep::model::standby::Summary;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_logic::manager::io as mio;
+use skep_logic::node::io::{CommandResult, Input};
+use skep_logic::restore::ReturningNode;
+use skep_logic::volume_moves;
+use skep_logic::worker::io as wio;
+use skep_model::standby::Summary;
+use skep_raft::io::{Message, Ticket, Write};
 
 use self::certificates::Credentials;
 use self::client::{Client, ResponseHistory};
@@ -235,7 +235,7 @@ pub(crate) struct World {
     accidents: accidents::Accidents,
     jitter: jitter::Jitter,
     /// The first task that has started in each run of a scheduled job.
-    started_runs: BTreeMap<(skep::base::id::ServiceId, u64), TaskId>,
+    started_runs: BTreeMap<(skep_base::id::ServiceId, u64), TaskId>,
 }
 
 /// Optional scenario features.

@@ -5,14 +5,14 @@
 //! the source, so the managers alone must keep writers away from a verified copy.
 //! [`super::volumes`] checks that each writer runs on the node with the authoritative copy.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::NodeId;
-use skep::logic::manager::io::Command;
-use skep::logic::node;
-use skep::logic::volume_moves::io::{Action, Failure, Input, Operation};
-use skep::model::standby::FailureKind;
-use skep::model::volume::is_bind;
-use skep::model::volume_move::{MoveCommand, Phase, VolumeMove};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_logic::manager::io::Command;
+use skep_logic::node;
+use skep_logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep_model::standby::FailureKind;
+use skep_model::volume::is_bind;
+use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::{Event, MachineEvent, World};
 use crate::trace::trace;

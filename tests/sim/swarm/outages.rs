@@ -1,11 +1,11 @@
 //! Checks for needless harm: a settled cluster goes through short outages, one at a time, and must
 //! come out of each with the tasks that it had before.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::TaskId;
-use skep::base::time::{Span, Time};
-use skep::logic::manager::io::Command;
-use skep::model::service::Mode;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::time::{Span, Time};
+use skep_logic::manager::io::Command;
+use skep_model::service::Mode;
 
 use super::{Event, Scenario, World, workload};
 use crate::net::Partition;

@@ -1,12 +1,12 @@
 //! Executes the outputs of nodes, with a fail point before and after those that have one.
 
-use skep::base::id::NodeId;
-use skep::logic::manager::io as mio;
-use skep::logic::node::io::{Input, Output, SecurityOutput, StorageJob};
-use skep::logic::raft::io::{Body, Entry, Message, Write};
-use skep::logic::worker::io::{self as wio, Action};
-use skep::logic::worker::queue;
-use skep::logic::worker_session::LeaderMessage;
+use skep_base::id::NodeId;
+use skep_logic::manager::io as mio;
+use skep_logic::node::io::{Input, Output, SecurityOutput, StorageJob};
+use skep_logic::worker::io::{self as wio, Action};
+use skep_logic::worker::queue;
+use skep_logic::worker_session::LeaderMessage;
+use skep_raft::io::{Body, Entry, Message, Write};
 
 use super::connections::Message as SessionMessage;
 use super::{Event, MachineEvent, World};
@@ -364,7 +364,7 @@ impl World {
 }
 
 fn entry_bytes(entry: &Entry) -> usize {
-    use skep::logic::raft::io::Payload;
+    use skep_raft::io::Payload;
     match &entry.payload {
         Payload::Command(data) => data.len(),
         Payload::Noop | Payload::Members(_) => 0,

@@ -2,20 +2,20 @@
 
 use std::collections::VecDeque;
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, RequestId};
-use skep::base::rng::Rng;
-use skep::base::time::{Now, Span, Time};
-use skep::logic::manager::io::{self as mio, Command};
-use skep::logic::node::io::{Environment, Input, Output, StorageJob};
-use skep::logic::node::{Node, Queued};
-use skep::logic::security::trust::{StoredTrust, TrustRecord};
-use skep::logic::worker::{io as wio, queue};
-use skep::logic::worker_session::ShutdownReason;
-use skep::model::node::NodeDescription;
-use skep::model::protocol::peer::CertificateId;
-use skep::model::security::cluster_trust::ClusterTrust;
-use skep::model::standby::{Goal, StandbyCommand};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time};
+use skep_logic::manager::io::{self as mio, Command};
+use skep_logic::node::io::{Environment, Input, Output, StorageJob};
+use skep_logic::node::{Node, Queued};
+use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::worker::{io as wio, queue};
+use skep_logic::worker_session::ShutdownReason;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::peer::CertificateId;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::standby::{Goal, StandbyCommand};
 
 use super::certificates::digest;
 use super::commands::Waiter;

@@ -6,17 +6,17 @@
 //! superseded managers. The only acknowledged writes lost are those that exist solely in the old
 //! history.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, TaskId};
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time};
-use skep::logic::codec;
-use skep::logic::manager::Manager;
-use skep::logic::node::Node;
-use skep::logic::raft::io::Payload;
-use skep::model::node::Availability;
-use skep::model::service::OnDisconnect;
-use skep::model::task::{Task, TaskState};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time};
+use skep_logic::codec;
+use skep_logic::manager::Manager;
+use skep_logic::node::Node;
+use skep_model::node::Availability;
+use skep_model::service::OnDisconnect;
+use skep_model::task::{Task, TaskState};
+use skep_raft::io::Payload;
 
 use super::convergence::satisfies_constraints;
 use super::machine::Machine;

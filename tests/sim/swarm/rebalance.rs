@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, TaskId};
-use skep::base::time::Span;
-use skep::logic::manager::io::Command;
-use skep::logic::restore::hold_reason;
-use skep::logic::store::Store;
-use skep::model::service::{Mode, OnDisconnect, PublishMode, Service};
-use skep::model::task::{Task, TaskState};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_logic::manager::io::Command;
+use skep_logic::restore::hold_reason;
+use skep_logic::store::Store;
+use skep_model::service::{Mode, OnDisconnect, PublishMode, Service};
+use skep_model::task::{Task, TaskState};
 
 use super::World;
 use super::convergence::{is_long_running, satisfies_constraints};

@@ -3,21 +3,22 @@
 
 use std::sync::Arc;
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{NodeId, RequestId, ServiceId, TaskId};
-use skep::logic::codec;
-use skep::logic::data::VolumeRecord;
-use skep::logic::raft::io::{Entry, Payload};
-use skep::logic::restore::hold_reason;
-use skep::logic::security::trust::TrustRecord;
-use skep::logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store, Stored};
-use skep::model::entry::Change;
-use skep::model::object::{Object, ObjectId};
-use skep::model::service::{Mode, PublishMode, Service, UpdateOrder};
-use skep::model::standby::{self, Standby};
-use skep::model::task::{Task, TaskState};
-use skep::model::volume;
-use skep::model::volume_move::{self, VolumeMove};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NodeId, RequestId, ServiceId, TaskId};
+use skep_logic::codec;
+use skep_logic::data::VolumeRecord;
+use skep_logic::restore::hold_reason;
+use skep_logic::security::trust::TrustRecord;
+use skep_logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
+use skep_model::entry::Change;
+use skep_model::object::Stored;
+use skep_model::object::{Object, ObjectId};
+use skep_model::service::{Mode, PublishMode, Service, UpdateOrder};
+use skep_model::standby::{self, Standby};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume;
+use skep_model::volume_move::{self, VolumeMove};
+use skep_raft::io::{Entry, Payload};
 
 use super::volumes::{names_a_remedy, volumes_of};
 

@@ -1,12 +1,12 @@
 //! Starts rotations of the root CA, and checks their invariants and those of the gossip key.
 
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Wall};
-use skep::logic::manager::io::Command;
-use skep::logic::security::trust::{StoredTrust, TrustRecord};
-use skep::logic::store::Store;
-use skep::model::security::cluster_trust::ClusterTrust;
-use skep::model::security::validity::CERTIFICATE_LIFETIME;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Wall};
+use skep_logic::manager::io::Command;
+use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::store::Store;
+use skep_model::security::cluster_trust::ClusterTrust;
+use skep_model::security::validity::CERTIFICATE_LIFETIME;
 
 use super::World;
 use super::certificates::digest;

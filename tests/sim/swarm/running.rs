@@ -1,12 +1,12 @@
 //! Invariants on the containers that actually run across all hosts, regardless of the managers'
 //! state.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::{ServiceId, TaskId};
-use skep::base::time::{Span, Time};
-use skep::logic::restore::hold_reason;
-use skep::model::service::{OnDisconnect, UpdateOrder};
-use skep::model::task::{Address, Task, TaskState};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{ServiceId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_logic::restore::hold_reason;
+use skep_model::service::{OnDisconnect, UpdateOrder};
+use skep_model::task::{Address, Task, TaskState};
 
 use super::reference::slot_key;
 use super::volumes::volume_of;

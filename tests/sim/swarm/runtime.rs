@@ -1,18 +1,18 @@
 //! A simulated host's task directories and containers. The image name determines a container's
 //! behaviour.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::TaskId;
-use skep::base::rng::Rng;
-use skep::base::time::{Span, Time, Wall};
-use skep::logic::manager::io::Fence;
-use skep::logic::worker::HealthCheck;
-use skep::logic::worker::io::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::rng::Rng;
+use skep_base::time::{Span, Time, Wall};
+use skep_logic::worker::HealthCheck;
+use skep_logic::worker::io::{
     Action, Exit, Outcome, PersistedTask, Prepare, RecoveredContainer, RecoveredTask,
 };
-use skep::model::protocol::delivery::Contents;
-use skep::model::task::Task;
-use skep::model::volume_copy::Mismatch;
+use skep_model::cluster::Fence;
+use skep_model::protocol::delivery::Contents;
+use skep_model::task::Task;
+use skep_model::volume_copy::Mismatch;
 
 use super::volume_disk::VolumeDisk;
 use super::volumes::volumes_of;

@@ -1,14 +1,14 @@
 //! Opens and closes sessions, and passes messages between their connections and the nodes.
 
-use skep::base::id::NodeId;
-use skep::base::time::Span;
-use skep::logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
-use skep::logic::manager::io as mio;
-use skep::logic::node::io::Input;
-use skep::logic::worker::io as wio;
-use skep::logic::worker_session::{self as sio, LeaderMessage};
-use skep::model::node::NodeState;
-use skep::model::protocol::peer::CloseReason;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
+use skep_logic::manager::io as mio;
+use skep_logic::node::io::Input;
+use skep_logic::worker::io as wio;
+use skep_logic::worker_session::{self as sio, LeaderMessage};
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::CloseReason;
 
 use super::connections::{Message, Side};
 use super::{MachineEvent, World};

@@ -1,10 +1,10 @@
 //! Takes the store of a sole manager back: by `skep restore` on a new host, or by an older image of
 //! the manager's disk. [`super::quorum_loss`] does so with a manager that lags.
 
-use skep::base::time::{Span, Time};
-use skep::logic::raft::io::{Members, Snapshot};
-use skep::logic::restore::{ReturningNode, takeover};
-use skep::logic::store::Store;
+use skep_base::time::{Span, Time};
+use skep_logic::restore::{ReturningNode, takeover};
+use skep_logic::store::Store;
+use skep_raft::io::{Members, Snapshot};
 
 use super::World;
 use super::accidents::DiskImage;

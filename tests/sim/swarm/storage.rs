@@ -1,10 +1,10 @@
 //! Performs a node's storage jobs on a model of a manager's log and encrypted files. A user unlocks
 //! a restarted manager immediately.
 
-use skep::logic::manager::io::Command;
-use skep::logic::node::io::{Input, StorageJob, StorageResult};
-use skep::logic::security::autolock;
-use skep::model::security::unlock_key::UnlockKey;
+use skep_logic::manager::io::Command;
+use skep_logic::node::io::{Input, StorageJob, StorageResult};
+use skep_logic::security::autolock;
+use skep_model::security::unlock_key::UnlockKey;
 
 use super::machine::random_bytes;
 use super::{Event, MachineEvent, World};

@@ -1,11 +1,11 @@
 //! What the operations of a volume move do to the hosts' [volumes](super::volume_disk). The hosts
 //! refuse the same requests as `host::runtime::volume::transfer`.
 
-use skep::base::id::NodeId;
-use skep::logic::volume_moves::io::{Action, Failure, Operation};
-use skep::model::volume::is_bind;
-use skep::model::volume_copy::Stamp;
-use skep::model::volume_move::VolumeMove;
+use skep_base::id::NodeId;
+use skep_logic::volume_moves::io::{Action, Failure, Operation};
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::Stamp;
+use skep_model::volume_move::VolumeMove;
 
 use super::World;
 use super::volume_disk::{Transfer, VolumeDisk};

@@ -1,9 +1,9 @@
 //! A simulated host's volumes and bind sources: their stamps and content, the claims, and moves.
 //! It calls `model::volume_copy` at the same points as `host::runtime::volume::claims`.
 
-use skep::base::collections::BTreeMap;
-use skep::model::volume::{NodeVolume, is_bind};
-use skep::model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
+use skep_base::collections::BTreeMap;
+use skep_model::volume::{NodeVolume, is_bind};
+use skep_model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
 
 use super::standbys::hosts::{Replica, Restore};
 use super::volumes::{IMAGE_PATH, image_owner};

@@ -1,10 +1,10 @@
 //! Connects a host's [volumes](super::volume_disk) to its worker, its containers and its leader.
 
-use skep::base::id::TaskId;
-use skep::logic::node::io::Input;
-use skep::logic::worker::io::Outcome;
-use skep::model::volume::is_bind;
-use skep::model::volume_copy::{self, Claims};
+use skep_base::id::TaskId;
+use skep_logic::node::io::Input;
+use skep_logic::worker::io::Outcome;
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::{self, Claims};
 
 use super::volume_disk::{DataWrite, Transfer};
 use super::volumes::{definition_of, image_owner, volumes_of};
@@ -89,7 +89,7 @@ impl World {
     /// description may arrive before or after the status of the task that caused it.
     pub(super) fn on_volumes_changed(&mut self, machine: usize) {
         if self.machines[machine].feature_level >= volume_copy::LEVEL {
-            let delay = skep::base::time::Span([0, 50, 20_000][self.extra_rng.below(3) as usize]);
+            let delay = skep_base::time::Span([0, 50, 20_000][self.extra_rng.below(3) as usize]);
             self.schedule_on(machine, delay, MachineEvent::Describe);
         }
     }

@@ -2,13 +2,13 @@
 //!
 //! The checks use the volumes' names and the containers that run, not the managers' claims.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::base::id::NodeId;
-use skep::logic::manager::io::Command;
-use skep::model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
-use skep::model::task::{Task, TaskState};
-use skep::model::volume::{ClaimCommand, is_bind};
-use skep::model::volume_move::VolumeMove;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::NodeId;
+use skep_logic::manager::io::Command;
+use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{ClaimCommand, is_bind};
+use skep_model::volume_move::VolumeMove;
 
 use super::World;
 use crate::faults::count;

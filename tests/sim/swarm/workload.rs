@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::NetworkId;
-use skep::base::time::Span;
-use skep::logic::manager::io::{Command, Payload};
-use skep::logic::restore::hold_reason;
-use skep::model::name::Name;
-use skep::model::network::NetworkSpec;
-use skep::model::node::{Availability, Node, NodeSpec, Role};
-use skep::model::protocol::route::Source;
-use skep::model::service::{
+use skep_base::collections::BTreeMap;
+use skep_base::id::NetworkId;
+use skep_base::time::Span;
+use skep_logic::manager::io::{Command, Payload};
+use skep_logic::restore::hold_reason;
+use skep_model::name::Name;
+use skep_model::network::NetworkSpec;
+use skep_model::node::{Availability, Node, NodeSpec, Role};
+use skep_model::protocol::route::Source;
+use skep_model::service::{
     ContainerSpec, EndpointMode, EndpointSpec, FailureAction, Health, Mode, NetworkAttachment,
     OnDisconnect, Placement, Port, Protocol, PublishMode, Resources, RestartCondition,
     RestartPolicy, Service, ServiceSpec, TaskSpec, UpdateConfig, UpdateOrder,

@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::Value;
+use skep_daemon::engine::Engine;
+use skep_daemon::executor::inspect::ContainerDetails;
+use skep_logic::manager::io::View;
+use skep_logic::worker::Containers;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::task::Task;
 
 use super::{Container, find_in, lookup, no_container, search_view};
-use crate::api::convert::{self, container_inspect};
-use crate::api::errors::ApiError;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::daemon::executor::inspect::ContainerDetails;
-use crate::logic::manager::io::View;
-use crate::logic::worker::Containers;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::task::Task;
+use crate::convert::{self, container_inspect};
+use crate::errors::ApiError;
+use crate::respond::Reply;
 
 /// A container together with the fields of its task.
 #[derive(Serialize)]
@@ -31,10 +31,7 @@ struct WithTask {
 ///
 /// `docker inspect ID` tries containers before tasks, and both have the same ID. A lookup by ID
 /// therefore returns the fields of both, so that templates for either work.
-pub(in crate::api::handlers) fn get(
-    engine: &dyn Engine,
-    name_or_id: &str,
-) -> Result<Reply, ApiError> {
+pub(in crate::handlers) fn get(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
     let Containers { containers, networks } = engine.containers()?;
     let (container, details, view) = match find_in(containers, name_or_id) {
         Ok(container) => {

@@ -7,21 +7,22 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_daemon::engine::containers::parse_signal;
+use skep_logic::worker::LocalCommand;
+use skep_model::compose_labels;
+use skep_model::engine::container::ContainerWait;
+use skep_model::event::{Event, Scope};
+use skep_model::kind::ServiceKind;
+use skep_model::service::RestartCondition;
+use skep_model::task::{Task, TaskState};
+
 use super::{Container, find, find_running, list_local, managed, not_running};
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::TaskId;
-use crate::base::time::Span;
-use crate::daemon::engine::containers::parse_signal;
-use crate::logic::worker::LocalCommand;
-use crate::model::compose_labels;
-use crate::model::engine::container::ContainerWait;
-use crate::model::event::{Event, Scope};
-use crate::model::kind::ServiceKind;
-use crate::model::service::RestartCondition;
-use crate::model::task::{Task, TaskState};
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Docker's default time between the stop signal and SIGKILL.
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(10);
@@ -47,7 +48,7 @@ fn delegate(
 }
 
 /// `POST /containers/{id}/start`. Returns 304 for a running container.
-pub(in crate::api::handlers) fn start(
+pub(in crate::handlers) fn start(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,
@@ -68,7 +69,7 @@ pub(in crate::api::handlers) fn start(
 }
 
 /// `POST /containers/{id}/stop`.
-pub(in crate::api::handlers) fn stop(
+pub(in crate::handlers) fn stop(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,
@@ -105,7 +106,7 @@ pub(super) fn stop_process(
 }
 
 /// `POST /containers/{id}/restart`: stops the container, provided that its task will be replaced.
-pub(in crate::api::handlers) fn restart(
+pub(in crate::handlers) fn restart(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,
@@ -138,7 +139,7 @@ pub(super) fn is_always_replaced(task: &Task) -> bool {
 }
 
 /// `POST /containers/{id}/kill`. Waits for the exit only after SIGKILL, as Docker does.
-pub(in crate::api::handlers) fn kill(
+pub(in crate::handlers) fn kill(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,
@@ -153,7 +154,7 @@ pub(in crate::api::handlers) fn kill(
 }
 
 /// `POST /containers/{id}/pause` and `unpause`.
-pub(in crate::api::handlers) fn set_paused(
+pub(in crate::handlers) fn set_paused(
     api: &Api,
     name_or_id: &str,
     paused: bool,
@@ -169,7 +170,7 @@ pub(in crate::api::handlers) fn set_paused(
 }
 
 /// `POST /containers/{id}/wait`.
-pub(in crate::api::handlers) fn wait(
+pub(in crate::handlers) fn wait(
     api: &Api,
     name_or_id: &str,
     request: &ApiRequest<'_>,

@@ -2,26 +2,27 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Wall;
+use skep_daemon::engine::Engine;
+use skep_daemon::executor::inspect::ContainerDetails;
+use skep_daemon::rpc::ContainerQuery;
+use skep_logic::manager::io::View;
+use skep_logic::worker::Containers;
+use skep_model::compose_labels::{CONFIG_HASH, CONTAINER_NAME, ONE_OFF, PROJECT, parse_ports};
+use skep_model::engine::container::{ContainerSummary, SummaryPort};
+use skep_model::engine::state::RunState;
+use skep_model::task::Task;
+
 use super::{Container, created, find, listed, lookup};
-use crate::api::convert::container_inspect::{health_status, summary};
-use crate::api::convert::int;
-use crate::api::errors::ApiError;
-use crate::api::query::Filters;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::api::{Api, cluster_view};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::base::time::Wall;
-use crate::daemon::engine::Engine;
-use crate::daemon::executor::inspect::ContainerDetails;
-use crate::daemon::rpc::ContainerQuery;
-use crate::logic::manager::io::View;
-use crate::logic::worker::Containers;
-use crate::model::compose_labels::{CONFIG_HASH, CONTAINER_NAME, ONE_OFF, PROJECT, parse_ports};
-use crate::model::engine::container::{ContainerSummary, SummaryPort};
-use crate::model::engine::state::RunState;
-use crate::model::task::Task;
+use crate::convert::container_inspect::{health_status, summary};
+use crate::convert::int;
+use crate::errors::ApiError;
+use crate::query::Filters;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
+use crate::{Api, cluster_view};
 
 const FILTERS: [&str; 14] = [
     "ancestor", "before", "exited", "expose", "health", "id", "is-task", "label", "name",
@@ -30,10 +31,7 @@ const FILTERS: [&str; 14] = [
 
 const HEALTH_STATUSES: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
 
-pub(in crate::api::handlers) fn get(
-    api: &Api,
-    request: &ApiRequest<'_>,
-) -> Result<Reply, ApiError> {
+pub(in crate::handlers) fn get(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let engine = api.engine.as_ref();
     let filters = request.query.filters(&FILTERS)?;
     check(&filters)?;
@@ -149,9 +147,7 @@ fn node_filters(filters: &Filters) -> serde_json::Value {
 }
 
 /// All containers, without their sizes.
-pub(in crate::api::handlers) fn all(
-    engine: &dyn Engine,
-) -> Result<Vec<ContainerSummary>, ApiError> {
+pub(in crate::handlers) fn all(engine: &dyn Engine) -> Result<Vec<ContainerSummary>, ApiError> {
     let (Containers { containers, networks }, now) = (engine.containers()?, now());
     let to_summary =
         |it: &Container| summary(it, &engine.container_details(&it.task), &networks, now);
@@ -159,7 +155,7 @@ pub(in crate::api::handlers) fn all(
 }
 
 /// Measures the writable layer of each container.
-pub(in crate::api::handlers) fn add_sizes(
+pub(in crate::handlers) fn add_sizes(
     engine: &dyn Engine,
     summaries: &mut [ContainerSummary],
 ) -> Result<(), ApiError> {
@@ -172,7 +168,7 @@ pub(in crate::api::handlers) fn add_sizes(
     Ok(())
 }
 
-pub(in crate::api::handlers) fn now() -> Wall {
+pub(in crate::handlers) fn now() -> Wall {
     Wall(u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or(0))
 }
 

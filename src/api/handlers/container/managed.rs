@@ -6,23 +6,24 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_logic::manager::io::{Command, View};
+use skep_logic::restore::hold_reason;
+use skep_model::container::{LEVEL, ReplicaCommand};
+use skep_model::error_code::ErrorCode;
+use skep_model::kind::StartMode;
+use skep_model::name::Name;
+use skep_model::node::NodeState;
+use skep_model::service::{Mode, Service};
+use skep_model::task::Task;
+
 use super::lifecycle::{self, STOP_GRACE, is_always_replaced};
 use super::{find, lookup, with_created};
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::manager::io::{Command, View};
-use crate::logic::restore::hold_reason;
-use crate::model::container::{LEVEL, ReplicaCommand};
-use crate::model::error_code::ErrorCode;
-use crate::model::kind::StartMode;
-use crate::model::name::Name;
-use crate::model::node::NodeState;
-use crate::model::service::{Mode, Service};
-use crate::model::task::Task;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// How long the new task may take to start, in addition to the old task's grace period.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -225,7 +226,7 @@ impl Replica<'_, '_> {
         let mut result = Ok(());
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             let (view, id) = (self.api.engine.view()?, self.service.id);
-            let service = crate::api::handlers::service::lookup(&view, &id.to_string())?;
+            let service = crate::handlers::service::lookup(&view, &id.to_string())?;
             let (mut spec, version) = (service.spec.clone(), service.meta.version);
             // A request for another replica may have started the service.
             if spec.stopped == stopped && (stopped || self.service.spec.stopped) {

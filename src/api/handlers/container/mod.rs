@@ -12,20 +12,21 @@ mod unmanaged;
 
 use std::sync::Arc;
 
+use skep_base::id::NodeId;
+use skep_daemon::engine::Engine;
+use skep_daemon::error::RequestError;
+use skep_daemon::handle::SwarmState;
+use skep_logic::data::sample_task;
+use skep_logic::manager::io::View;
+pub(super) use skep_logic::worker::Container;
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::ExecFailure;
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+
 pub(super) use self::names::lookup;
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::base::id::NodeId;
-use crate::daemon::engine::Engine;
-use crate::daemon::error::RequestError;
-use crate::daemon::handle::SwarmState;
-use crate::logic::data::sample_task;
-use crate::logic::manager::io::View;
-pub(super) use crate::logic::worker::Container;
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::ExecFailure;
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
+use crate::Api;
+use crate::errors::ApiError;
 
 /// This node's containers.
 pub(super) fn list_local(engine: &dyn Engine) -> Result<Vec<Container>, ApiError> {
@@ -86,16 +87,16 @@ fn find_in(containers: Vec<Container>, name_or_id: &str) -> Result<Container, Ap
 }
 
 /// Where a container is.
-pub(in crate::api) struct Location {
-    pub(in crate::api) node: NodeId,
-    pub(in crate::api) is_down: bool,
+pub(crate) struct Location {
+    pub(crate) node: NodeId,
+    pub(crate) is_down: bool,
     /// The container's full ID if the user gave an ID, otherwise its full name.
-    pub(in crate::api) name_or_id: String,
+    pub(crate) name_or_id: String,
 }
 
 /// Finds the node that serves `action` for a container. `None` leaves the lookup to this node's
 /// handlers.
-pub(in crate::api) fn locate(
+pub(crate) fn locate(
     api: &Api,
     name_or_id: &str,
     action: &str,

@@ -7,20 +7,21 @@
 
 use std::sync::Arc;
 
+use skep_base::id::TaskId;
+use skep_logic::manager::io::View;
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::task::{Task, TaskState};
+
 use super::no_container;
-use crate::api::errors::ApiError;
-use crate::api::handlers::task;
-use crate::base::id::TaskId;
-use crate::logic::manager::io::View;
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::task::{Task, TaskState};
+use crate::errors::ApiError;
+use crate::handlers::task;
 
 /// An error lists this many of the containers that an ambiguous name matches.
 const CHOICES_MAX: usize = 20;
 
 /// Finds the task that `name_or_id` means. Names take precedence over ID prefixes, so that `stop db`
 /// never stops an unrelated container.
-pub(in crate::api::handlers) fn lookup<'a>(
+pub(in crate::handlers) fn lookup<'a>(
     view: &'a View,
     name_or_id: &str,
 ) -> Result<&'a Task, ApiError> {
@@ -125,9 +126,10 @@ fn ambiguous(name: &str, tasks: &[&Task]) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+    use skep_model::fixture;
+
     use super::*;
-    use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-    use crate::model::fixture;
 
     #[test]
     fn a_removed_container_frees_its_name_before_its_node_has_deleted_it() {

@@ -5,18 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use skep_logic::manager::io::View;
+use skep_logic::worker::LocalCommand;
+use skep_model::container::ContainerStanding;
+use skep_model::task::Task;
+use skep_model::verdict::Verdict;
+
 use super::lifecycle::stop_process;
 use super::managed::{POLL_INTERVAL, START_TIMEOUT};
 use super::{Container, list_local, lookup};
-use crate::api::Api;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::logic::manager::io::View;
-use crate::logic::worker::LocalCommand;
-use crate::model::container::ContainerStanding;
-use crate::model::task::Task;
-use crate::model::verdict::Verdict;
+use crate::Api;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// Performs `command` and waits for its result. `None` if it is not for this module.
 pub(super) fn run(

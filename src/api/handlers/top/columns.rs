@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::base::escape;
-use crate::base::time::Wall;
-use crate::model::process::Process;
+use skep_base::escape;
+use skep_base::time::Wall;
+use skep_model::process::Process;
 
 const DAY_SECS: u64 = 86_400;
 

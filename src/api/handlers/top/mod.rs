@@ -6,12 +6,13 @@
 mod columns;
 mod ps_args;
 
+use skep_daemon::engine::Engine;
+use skep_model::engine::stats::Top;
+
 use super::container;
-use crate::api::errors::ApiError;
-use crate::api::request::ApiRequest;
-use crate::api::respond::Reply;
-use crate::daemon::engine::Engine;
-use crate::model::engine::stats::Top;
+use crate::errors::ApiError;
+use crate::request::ApiRequest;
+use crate::respond::Reply;
 
 /// `GET /containers/{name}/top`.
 pub(super) fn get(

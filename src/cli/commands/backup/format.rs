@@ -25,8 +25,7 @@
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-
-use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
+use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
 
 const MAGIC: &[u8; 12] = b"skep-backup\0";
 const VERSION: u32 = 1;

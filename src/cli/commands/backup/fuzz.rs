@@ -3,7 +3,7 @@
 use super::format::{HEADER_BYTES, Header};
 
 /// Parses a header after correcting its checksum, which no mutation would keep valid.
-pub(crate) fn header(bytes: &[u8]) {
+pub fn header(bytes: &[u8]) {
     let mut file = bytes.to_vec();
     if let Some((fields, crc)) = file.get_mut(..HEADER_BYTES).and_then(<[u8]>::split_last_chunk_mut)
     {

@@ -14,21 +14,22 @@ use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
+use skep_base::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
+use skep_base::units::human_size;
+use skep_model::engine::node::Node;
+use skep_model::engine::restore::{RestoreStatus, UNCONFIRMED_HEADER};
+use skep_model::engine::swarm::Swarm;
+
 use self::format::{Cost, FormatError, HEADER_BYTES, Header};
-use crate::base::units::human_size;
-use crate::cli::args::backup::{Backup, Restore};
-use crate::cli::client::{Payload, encode};
-use crate::cli::commands::{swarm, unlock};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::hooks::Hooks;
-use crate::cli::json;
-use crate::cli::output::age;
-use crate::cli::output::atomic_file::AtomicFile;
-use crate::model::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
-use crate::model::engine::node::Node;
-use crate::model::engine::restore::{RestoreStatus, UNCONFIRMED_HEADER};
-use crate::model::engine::swarm::Swarm;
+use crate::args::backup::{Backup, Restore};
+use crate::client::{Payload, encode};
+use crate::commands::{swarm, unlock};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::hooks::Hooks;
+use crate::json;
+use crate::output::age;
+use crate::output::atomic_file::AtomicFile;
 
 /// How long `restore` waits for the workers before it lists the missing ones.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);

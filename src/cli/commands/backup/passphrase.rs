@@ -7,10 +7,10 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+use skep_model::engine::restore::PASSPHRASE_VARIABLE as VARIABLE;
 
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::text_file;
-use crate::model::engine::restore::PASSPHRASE_VARIABLE as VARIABLE;
+use crate::error::{CliError, plain};
+use crate::input::text_file;
 
 /// Size limit of a passphrase file, and of a typed line.
 const BYTES_MAX: u64 = 4 << 10;

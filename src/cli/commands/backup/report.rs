@@ -1,9 +1,9 @@
 //! Prints the steps that remain after a restore.
 
-use crate::model::engine::restore::{MissingNode, RestoreStatus};
+use skep_model::engine::restore::{MissingNode, RestoreStatus};
 
 /// The paragraphs to print.
-pub(in crate::cli::commands) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
+pub(in crate::commands) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
     let missing = |was_manager| {
         status.missing.iter().filter(|it| it.was_manager == was_manager).map(describe).collect()
     };

@@ -1,13 +1,14 @@
 //! Turns the nodes' results into findings. No I/O.
 
+use skep_base::duration::format_duration;
+use skep_base::units::human_size_3;
+use skep_model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
+
 use super::findings::Verdict::{Failed, Info, NotChecked, Problem, Warning};
 use super::findings::{Findings, count_nodes};
 use super::{CheckedNode, Report, Unchecked, ports, problems, remedies};
-use crate::base::duration::format_duration;
-use crate::base::units::human_size_3;
-use crate::cli::commands::{health, standby};
-use crate::cli::output::table::natural_cmp;
-use crate::model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
+use crate::commands::{health, standby};
+use crate::output::table::natural_cmp;
 
 /// A clock that differs by more than this from the reference fails.
 const CLOCK_OFFSET_SECS_MAX: i64 = 5;

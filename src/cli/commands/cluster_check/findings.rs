@@ -3,8 +3,8 @@
 use serde_json::{Value, json};
 
 use super::remedies::names_command;
-use crate::cli::node_warnings::sanitize;
-use crate::cli::output::table::{align, natural_cmp};
+use crate::node_warnings::sanitize;
+use crate::output::table::{align, natural_cmp};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {

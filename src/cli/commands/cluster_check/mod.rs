@@ -13,20 +13,21 @@ mod tests;
 
 use std::time::Instant;
 
+use skep_model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
+use skep_model::engine::usage::{NodeUsage, Usage};
+use skep_model::error_code::ErrorCode;
+
 use self::findings::Verdict;
 use self::problems::ClusterState;
-use crate::cli::args::host::Check;
-use crate::cli::client::Client;
-use crate::cli::client::nodes::{NodeClient, request_all};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings::{self, labels};
-use crate::cli::output::age::{now_micros, parse_micros};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::update_lock::is_held_by_backup;
-use crate::model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
-use crate::model::engine::usage::{NodeUsage, Usage};
-use crate::model::error_code::ErrorCode;
+use crate::args::host::Check;
+use crate::client::Client;
+use crate::client::nodes::{NodeClient, request_all};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::node_warnings::{self, labels};
+use crate::output::age::{now_micros, parse_micros};
+use crate::output::table::natural_cmp;
+use crate::update_lock::is_held_by_backup;
 
 /// Longer than the manager takes to report that it cannot connect to a node.
 const TIMEOUT_SECS: u64 = 8;

@@ -1,9 +1,10 @@
 //! Evaluates the probes between each pair of nodes, and groups the failed pairs. No I/O.
 
+use skep_model::engine::diagnosis::{GOSSIP, REFUSED, RPC, TUNNEL};
+use skep_model::firewall::HostFirewall;
+
 use super::evaluate::Responder;
 use super::findings::{Findings, Verdict, count_nodes};
-use crate::model::engine::diagnosis::{GOSSIP, REFUSED, RPC, TUNNEL};
-use crate::model::firewall::HostFirewall;
 
 /// The name of each check, and the purpose of its probes.
 const CHECKS: [(&str, &str); 3] =

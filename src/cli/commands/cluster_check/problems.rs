@@ -1,12 +1,13 @@
 //! Turns the problems that [`health`] defines into findings. No I/O.
 
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+
 use super::CheckedNode;
 use super::evaluate::Responder;
 use super::findings::{Findings, Verdict};
-use crate::cli::commands::health::{self, Health};
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::commands::health::{self, Health};
 
 /// What a manager reports only with a quorum.
 pub(super) struct ClusterState {

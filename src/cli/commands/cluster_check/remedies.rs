@@ -3,13 +3,13 @@
 //! **Invariant:** every row that fails `--strict` names a command that changes something. A debug
 //! build checks that for each row, so a test that raises an alarm without one fails.
 
-use crate::model::engine::diagnosis::{
+use skep_model::engine::diagnosis::{
     KIND_KILL_SWITCH, KIND_OUTDATED_COPY, KIND_PORT, KIND_STALLED, Member, Warning,
 };
-use crate::model::engine::standby::Standby;
-use crate::model::engine::state::StandbyState;
-use crate::model::standby::FailureKind;
-use crate::model::volume::argument;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
+use skep_model::standby::FailureKind;
+use skep_model::volume::argument;
 
 /// The starts of the commands that only show something.
 const READ_ONLY_COMMANDS: [&str; 14] = [
@@ -139,7 +139,7 @@ pub(super) fn of_warning(warning: &Warning) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::commands::cluster_check::findings::{Findings, Verdict};
+    use crate::commands::cluster_check::findings::{Findings, Verdict};
 
     #[test]
     fn a_pointer_to_the_manual_or_a_listing_is_no_remedy() {

@@ -1,14 +1,14 @@
 //! Table tests of the evaluation: each case changes a healthy cluster and lists the rows it expects.
 
 use expect_test::expect;
-
-use super::evaluate::evaluate;
-use super::*;
-use crate::model::engine::diagnosis::{
+use skep_model::engine::diagnosis::{
     GOSSIP, KIND_DISK, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NameServerProbe, PortProbe,
     REFUSED, RPC, TUNNEL,
 };
-use crate::model::error_code::ErrorCode;
+use skep_model::error_code::ErrorCode;
+
+use super::evaluate::evaluate;
+use super::*;
 
 struct Fixture {
     cluster: Membership,

@@ -9,11 +9,11 @@
 
 use argh::CommandInfoWithArgs;
 
-use crate::cli::args::argv;
-use crate::cli::args::argv::ALIASES;
-use crate::cli::error::{CliError, plain};
-use crate::cli::manual;
-use crate::cli::text::capitalize;
+use crate::args::argv;
+use crate::args::argv::ALIASES;
+use crate::error::{CliError, plain};
+use crate::manual;
+use crate::text::capitalize;
 
 /// The hidden command that the scripts run.
 pub(crate) const COMPLETE_COMMAND: &str = "__complete";
@@ -135,7 +135,7 @@ mod tests {
     use argh::ArgsInfo as _;
 
     use super::*;
-    use crate::cli::args::Skep;
+    use crate::args::Skep;
 
     fn candidates(line: &str) -> String {
         let words: Vec<_> = line.split(' ').map(str::to_owned).collect();

@@ -1,14 +1,15 @@
 //! `compose build`.
 
-use crate::cli::args::compose::Build;
-use crate::cli::context::Context;
-use crate::cli::deploy::build;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::options::{BuildPolicy, DeployOptions};
-use crate::cli::deploy::select::load_stack;
-use crate::cli::error::CliError;
-use crate::compose::load::Need;
-use crate::compose::stack::Stack;
+use skep_compose::load::Need;
+use skep_compose::stack::Stack;
+
+use crate::args::compose::Build;
+use crate::context::Context;
+use crate::deploy::build;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::options::{BuildPolicy, DeployOptions};
+use crate::deploy::select::load_stack;
+use crate::error::CliError;
 
 /// Chooses whether the builder prints its progress, and whether it may use standard output.
 pub(super) fn set_output(stack: &mut Stack, quiet: bool, uses_stdout: bool) {

@@ -5,15 +5,16 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 
-use crate::base::{base64, escape};
-use crate::cli::args::compose::Checkout;
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::project_files;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::atomic_file::AtomicFile;
-use crate::compose::translate::clean;
-use crate::model::engine::project::ProjectFiles;
-use crate::model::volume::argument;
+use skep_base::{base64, escape};
+use skep_compose::translate::clean;
+use skep_model::engine::project::ProjectFiles;
+use skep_model::volume::argument;
+
+use crate::args::compose::Checkout;
+use crate::context::Context;
+use crate::deploy::apply::project_files;
+use crate::error::{CliError, plain};
+use crate::output::atomic_file::AtomicFile;
 
 /// The subfolder for files from outside the project directory. The command writes nowhere else.
 const OUTSIDE: &str = "outside";

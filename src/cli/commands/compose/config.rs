@@ -1,18 +1,19 @@
 //! `compose config`. It needs no daemon.
 
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::cli::args::compose::Config;
-use crate::cli::context::Context;
-use crate::cli::deploy::load::{LoadOptions, parse_format};
-use crate::cli::deploy::select::{check_keys, load_project};
-use crate::cli::error::CliError;
-use crate::cli::output::table;
-use crate::compose::load::{Need, remove_unused};
-use crate::compose::node::Node;
-use crate::compose::print::{json, print};
-use crate::compose::project::Project;
-use crate::compose::translate::default_image;
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_compose::load::{Need, remove_unused};
+use skep_compose::node::Node;
+use skep_compose::print::{json, print};
+use skep_compose::project::Project;
+use skep_compose::translate::default_image;
+
+use crate::args::compose::Config;
+use crate::context::Context;
+use crate::deploy::load::{LoadOptions, parse_format};
+use crate::deploy::select::{check_keys, load_project};
+use crate::error::CliError;
+use crate::output::table;
 
 pub(super) fn run(
     args: &Config,

@@ -2,25 +2,26 @@
 
 use std::io::{self, IsTerminal};
 
+use skep_model::engine::state::RunState;
+
 use super::down;
-use crate::cli::args::compose::{Cp, Exec, ExecArgs, ProcessFlags};
-use crate::cli::args::compose_containers::{Attach, Kill, Port, Wait};
-use crate::cli::args::container::Attach as ContainerAttach;
-use crate::cli::args::cp::Cp as ContainerCp;
-use crate::cli::args::exec::Exec as ContainerExec;
-use crate::cli::attach::exec;
-use crate::cli::client::{Client, encode};
-use crate::cli::commands::container::cp::{self, split_container};
-use crate::cli::commands::container::{self};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::stop;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::replicas;
-use crate::cli::error::{CliError, exit_with, plain};
-use crate::model::engine::state::RunState;
+use crate::args::compose::{Cp, Exec, ExecArgs, ProcessFlags};
+use crate::args::compose_containers::{Attach, Kill, Port, Wait};
+use crate::args::container::Attach as ContainerAttach;
+use crate::args::cp::Cp as ContainerCp;
+use crate::args::exec::Exec as ContainerExec;
+use crate::attach::exec;
+use crate::client::{Client, encode};
+use crate::commands::container;
+use crate::commands::container::cp::{self, split_container};
+use crate::context::Context;
+use crate::deploy::apply::stop;
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::spec::key_of;
+use crate::deploy::wait::replicas;
+use crate::error::{CliError, exit_with, plain};
 
 /// The states of the replicas that have a container.
 const WITH_FILES: [RunState; 3] = [RunState::Exited, RunState::Restarting, RunState::Running];
@@ -91,7 +92,7 @@ pub(super) fn cp(args: &Cp, files: LoadOptions, ctx: &mut Context) -> Result<(),
 pub(super) fn attach(args: Attach, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
     let Attach { detach_keys, no_stdin, sig_proxy, index, service } = args;
     let container = running(&ctx.client, files, &service, index)?.swap_remove(0);
-    crate::cli::attach::run(&ContainerAttach { detach_keys, no_stdin, sig_proxy, container }, ctx)
+    crate::attach::run(&ContainerAttach { detach_keys, no_stdin, sig_proxy, container }, ctx)
 }
 
 pub(super) fn port(args: &Port, files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {

@@ -2,22 +2,23 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::collections::BTreeSet;
-use crate::cli::args::compose::Down;
-use crate::cli::client::{Client, encode, nodes};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::{project_files, stop, volumes};
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::removal::list_removals;
-use crate::cli::deploy::spec::{image_of, key_of, stack_of};
-use crate::cli::deploy::wait::wait_until_stopped;
-use crate::cli::error::{CliError, ignore_not_found, plain};
-use crate::compose::project::is_enabled;
-use crate::compose::translate::default_image;
-use crate::model::engine::service::Service;
-use crate::model::image::reference::Reference;
-use crate::model::local_data::LABEL_IMAGE;
+use skep_base::collections::BTreeSet;
+use skep_compose::project::is_enabled;
+use skep_compose::translate::default_image;
+use skep_model::engine::service::Service;
+use skep_model::image::reference::Reference;
+use skep_model::local_data::LABEL_IMAGE;
+
+use crate::args::compose::Down;
+use crate::client::{Client, encode, nodes};
+use crate::context::Context;
+use crate::deploy::apply::{project_files, stop, volumes};
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::removal::list_removals;
+use crate::deploy::spec::{image_of, key_of, stack_of};
+use crate::deploy::wait::wait_until_stopped;
+use crate::error::{CliError, ignore_not_found, plain};
 
 /// How long the node may take to delete the removed containers of an image.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);

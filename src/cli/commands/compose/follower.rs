@@ -6,19 +6,20 @@
 use std::io::{BufRead, BufReader};
 use std::thread::JoinHandle;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::escape;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::replicas;
-use crate::cli::error::{CliError, report};
-use crate::cli::output::log_stream::copy_frames;
-use crate::cli::tasks::ObservedTask;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::node::NodeState;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::escape;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::node::NodeState;
+
+use crate::client::{Client, Payload, encode};
+use crate::context::{Context, Destination};
+use crate::deploy::cluster;
+use crate::deploy::spec::key_of;
+use crate::deploy::wait::replicas;
+use crate::error::{CliError, report};
+use crate::output::log_stream::copy_frames;
+use crate::tasks::ObservedTask;
 
 /// The services to follow, and all tasks of their project, oldest first.
 pub(super) struct State {
@@ -31,7 +32,7 @@ impl State {
     pub(super) fn fetch(client: &Client, project: &str) -> Result<Self, CliError> {
         let (tasks, nodes): (_, Vec<Node>) =
             (cluster::list(client, "/tasks", project)?, client.get("/nodes")?);
-        let tasks = crate::cli::tasks::observe(tasks, &nodes);
+        let tasks = crate::tasks::observe(tasks, &nodes);
         Ok(Self { services: cluster::list(client, "/services", project)?, tasks, nodes })
     }
 

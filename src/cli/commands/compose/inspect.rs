@@ -1,29 +1,29 @@
 //! The `compose` commands that show a project's events, images, usage, processes and volumes.
 
 use serde_json::{Value, json};
+use skep_base::units::human_size_3;
+use skep_model::compose_labels::{COMPOSE_VERSION, SERVICE};
+use skep_model::engine::event::EventMessage;
+use skep_model::engine::image::ImageInspect;
+use skep_model::engine::state::RunState;
+use skep_model::engine::volume::VolumeList;
+use skep_model::image::reference::Reference;
+use skep_model::kind::ServiceKind;
+use skep_model::local_data::parse_volume_name;
 
-use crate::base::units::human_size_3;
-use crate::cli::args::compose_containers::{Events, Images, Stats, Version, Volumes};
-use crate::cli::args::container::ContainerCommand;
-use crate::cli::args::{system, usage};
-use crate::cli::client::nodes;
-use crate::cli::commands::{container, events, volume};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::{Deployed, name_of};
-use crate::cli::deploy::spec::{mounts, stack_of};
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, row};
-use crate::cli::text::short_id;
-use crate::model::compose_labels::{COMPOSE_VERSION, SERVICE};
-use crate::model::engine::event::EventMessage;
-use crate::model::engine::image::ImageInspect;
-use crate::model::engine::state::RunState;
-use crate::model::engine::volume::VolumeList;
-use crate::model::image::reference::Reference;
-use crate::model::kind::ServiceKind;
-use crate::model::local_data::parse_volume_name;
+use crate::args::compose_containers::{Events, Images, Stats, Version, Volumes};
+use crate::args::container::ContainerCommand;
+use crate::args::{system, usage};
+use crate::client::nodes;
+use crate::commands::{container, events, volume};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::deployed::{Deployed, name_of};
+use crate::deploy::spec::{mounts, stack_of};
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::format::{Listing, row};
+use crate::text::short_id;
 
 const IMAGES: Listing<'_> = Listing {
     table: "{{.ContainerName}}\t{{.Repository}}\t{{.Tag}}\t{{.Platform}}\t{{.ID}}\t{{.Size}}\t{{.Created}}",
@@ -45,7 +45,7 @@ pub(super) fn events(args: &Events, project: &Deployed, ctx: &mut Context) -> Re
     let filter = filter.map(|(key, value)| (key.to_owned(), value)).into();
     let (since, until, zone) = (args.since.clone(), args.until.clone(), age::local_zone());
     events::subscribe(&system::Events { filter, format: None, since, until }, ctx, &|line, ctx| {
-        let mut event: EventMessage = crate::cli::json::decode(line)?;
+        let mut event: EventMessage = crate::json::decode(line)?;
         let attributes = &mut event.actor.attributes;
         let service = attributes.get(SERVICE).cloned().unwrap_or_default();
         if ServiceKind::of(attributes).is_one_off()

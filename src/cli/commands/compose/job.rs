@@ -1,25 +1,25 @@
 //! Derives the job of `compose run` from a service of the file and the flags.
 
 use serde_json::json;
+use skep_compose::project::Project;
+use skep_compose::stack::{Origin, Service, Stack};
+use skep_compose::translate::{capability, escape_templates};
+use skep_model::compose_labels::{CONTAINER_NAME, SERVICE};
+use skep_model::engine::container_spec::{ContainerSpec, HealthConfig};
+use skep_model::engine::service::{PortConfig, ServiceSpec};
+use skep_model::engine::task::{RestartPolicy, Task};
+use skep_model::service::sharing::SHAREABLE;
 
 use super::container::uses_tty;
-use crate::cli::args::compose::Run;
-use crate::cli::client::Client;
-use crate::cli::deploy::one_off::definition::{
+use crate::args::compose::Run;
+use crate::client::Client;
+use crate::deploy::one_off::definition::{
     make_one_off, mark_binds_local, share_volumes, translate,
 };
-use crate::cli::deploy::spec::{container, is_unnamed, mounts};
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::environment;
-use crate::cli::parse::{port, words};
-use crate::compose::project::Project;
-use crate::compose::stack::{Origin, Service, Stack};
-use crate::compose::translate::{capability, escape_templates};
-use crate::model::compose_labels::{CONTAINER_NAME, SERVICE};
-use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
-use crate::model::engine::service::{PortConfig, ServiceSpec};
-use crate::model::engine::task::{RestartPolicy, Task};
-use crate::model::service::sharing::SHAREABLE;
+use crate::deploy::spec::{container, is_unnamed, mounts};
+use crate::error::{CliError, plain};
+use crate::input::environment;
+use crate::parse::{port, words};
 
 /// The job `name` with the settings of `service`. `replica` is a task of that service, if it has one.
 pub(super) fn derive(

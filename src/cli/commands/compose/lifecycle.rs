@@ -1,23 +1,24 @@
 //! `compose start` and `restart`. They keep the definitions that the cluster has.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::args::compose::{Restart, Start};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::rollout::Rollout;
-use crate::cli::deploy::apply::{files, stop};
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::load;
-use crate::cli::deploy::options::{DeployOptions, Goal};
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::plan::{Plan, order, restarts};
-use crate::cli::deploy::spec::{dependencies, key_of};
-use crate::cli::deploy::wait::paused;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::project::closure;
-use crate::compose::stack::Defaults;
-use crate::model::engine::service::Service;
+use skep_base::collections::BTreeSet;
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::project::closure;
+use skep_compose::stack::Defaults;
+use skep_model::engine::service::Service;
+
+use crate::args::compose::{Restart, Start};
+use crate::context::Context;
+use crate::deploy::apply::rollout::Rollout;
+use crate::deploy::apply::{files, stop};
+use crate::deploy::deployed::Deployed;
+use crate::deploy::load;
+use crate::deploy::options::{DeployOptions, Goal};
+use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::plan::{Plan, order, restarts};
+use crate::deploy::spec::{dependencies, key_of};
+use crate::deploy::wait::paused;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::{CliError, plain};
 
 pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let names = closure(existing(project)?, &|name| {

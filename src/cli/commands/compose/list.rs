@@ -1,32 +1,32 @@
 //! `compose ps` and `compose ls`.
 
 use serde_json::{Value, json};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::escape;
+use skep_model::compose_labels::{CONFIG_FILES, CONTAINER_NAME};
+use skep_model::engine::container::ContainerSummary;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::engine::state::RunState;
+use skep_model::engine::task::Task;
+use skep_model::image::reference::strip_digest;
+use skep_model::task::TaskState;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::escape;
-use crate::cli::args::compose::{Ls, Ps};
-use crate::cli::client::nodes;
-use crate::cli::commands::container::ls::{COMMAND_CHARS, details};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::cluster::older_disk;
-use crate::cli::deploy::deployed::{Deployed, is_of_service};
-use crate::cli::deploy::spec::{key_of, stack_of};
-use crate::cli::deploy::wait::replicas::{self, Replica};
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings;
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, Row, row, with_labels};
-use crate::cli::tasks::{ObservedTask, observe};
-use crate::cli::text::{capitalize, ellipsis, short_id};
-use crate::model::compose_labels::{CONFIG_FILES, CONTAINER_NAME};
-use crate::model::engine::container::ContainerSummary;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::state::RunState;
-use crate::model::engine::task::Task;
-use crate::model::image::reference::strip_digest;
-use crate::model::task::TaskState;
+use crate::args::compose::{Ls, Ps};
+use crate::client::nodes;
+use crate::commands::container::ls::{COMMAND_CHARS, details};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::cluster::older_disk;
+use crate::deploy::deployed::{Deployed, is_of_service};
+use crate::deploy::spec::{key_of, stack_of};
+use crate::deploy::wait::replicas::{self, Replica};
+use crate::error::{CliError, plain};
+use crate::node_warnings;
+use crate::output::age;
+use crate::output::format::{Listing, Row, row, with_labels};
+use crate::tasks::{ObservedTask, observe};
+use crate::text::{capitalize, ellipsis, short_id};
 
 /// The states that a replica can have.
 const STATES: [RunState; 4] =

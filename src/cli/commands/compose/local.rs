@@ -3,18 +3,19 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::args::compose::ComposeCommand;
-use crate::cli::commands::container::post_each;
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::hooks;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::{Deployed, is_of_service, name_of};
-use crate::cli::deploy::spec::{dependencies, key_of};
-use crate::cli::error::{CliError, plain};
-use crate::compose::stack::Condition;
-use crate::model::compose_labels::POST_START;
-use crate::model::engine::service::Service;
-use crate::model::verdict::Verdict;
+use skep_compose::stack::Condition;
+use skep_model::compose_labels::POST_START;
+use skep_model::engine::service::Service;
+use skep_model::verdict::Verdict;
+
+use crate::args::compose::ComposeCommand;
+use crate::commands::container::post_each;
+use crate::context::Context;
+use crate::deploy::apply::hooks;
+use crate::deploy::cluster;
+use crate::deploy::deployed::{Deployed, is_of_service, name_of};
+use crate::deploy::spec::{dependencies, key_of};
+use crate::error::{CliError, plain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

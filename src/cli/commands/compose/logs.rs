@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use skep_model::engine::service::{Service, ServiceSpec};
+
 use super::follower::{Follower, Outage, State, Style};
-use crate::cli::args::compose::Logs;
-use crate::cli::args::service::Logs as ServiceLogs;
-use crate::cli::client::encode;
-use crate::cli::commands::service::logs::{ProjectStyle, parse_time, run_for_project};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::replicas;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::model::engine::service::{Service, ServiceSpec};
+use crate::args::compose::Logs;
+use crate::args::service::Logs as ServiceLogs;
+use crate::client::encode;
+use crate::commands::service::logs::{ProjectStyle, parse_time, run_for_project};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::key_of;
+use crate::deploy::wait::replicas;
+use crate::error::{CliError, plain};
+use crate::output::age;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -25,17 +25,17 @@ mod standby;
 mod up;
 mod update;
 
-use crate::cli::args::compose::{Compose, ComposeCommand, Up, Update};
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::apply::stop;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::error::{CliError, plain};
-use crate::cli::live_view::{self, Style};
-use crate::cli::parse::value;
+use crate::args::compose::{Compose, ComposeCommand, Up, Update};
+use crate::context::{Context, Destination};
+use crate::deploy::apply::stop;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::load::LoadOptions;
+use crate::error::{CliError, plain};
+use crate::live_view::{self, Style};
+use crate::parse::value;
 
 /// Runs a `compose` command.
-pub(in crate::cli) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
     let files = LoadOptions {
         files: args.file,
         name: args.project_name.filter(|name| !name.is_empty()),

@@ -2,13 +2,14 @@
 //!
 //! The target makes the same comparison when it publishes the copy.
 
-use crate::base::escape;
-use crate::cli::client::Client;
-use crate::cli::deploy::apply::bind_copy::BindCopy;
-use crate::cli::error::CliError;
-use crate::model::edits::{self, Edits};
-use crate::model::engine::project::ProjectGroup;
-use crate::model::volume::is_bind;
+use skep_base::escape;
+use skep_model::edits::{self, Edits};
+use skep_model::engine::project::ProjectGroup;
+use skep_model::volume::is_bind;
+
+use crate::client::Client;
+use crate::deploy::apply::bind_copy::BindCopy;
+use crate::error::CliError;
 
 /// One line for each kind of difference in the bind `path`, to which no service writes.
 pub(super) fn describe(

@@ -2,25 +2,26 @@
 
 use std::cmp::Reverse;
 
-use crate::base::collections::BTreeMap;
-use crate::cli::args::compose::Pull;
-use crate::cli::args::image::Pull as ImagePull;
-use crate::cli::client::encode;
-use crate::cli::context::{Context, Destination};
-use crate::cli::credentials::registry_auth;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::options::parse_pull_policy;
-use crate::cli::deploy::plan::variants::manifest_for;
-use crate::cli::deploy::select::load_project;
-use crate::cli::error::{self, CliError};
-use crate::cli::images::{self, Stored};
-use crate::cli::live_view::{self, Mark};
-use crate::compose::load::Need;
-use crate::compose::node::Node;
-use crate::compose::stack::ResolveImage;
-use crate::model::engine::system::SystemVersion;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::has_tag;
+use skep_base::collections::BTreeMap;
+use skep_compose::load::Need;
+use skep_compose::node::Node;
+use skep_compose::stack::ResolveImage;
+use skep_model::engine::system::SystemVersion;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::has_tag;
+
+use crate::args::compose::Pull;
+use crate::args::image::Pull as ImagePull;
+use crate::client::encode;
+use crate::context::{Context, Destination};
+use crate::credentials::registry_auth;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::options::parse_pull_policy;
+use crate::deploy::plan::variants::manifest_for;
+use crate::deploy::select::load_project;
+use crate::error::{self, CliError};
+use crate::images::{self, Stored};
+use crate::live_view::{self, Mark};
 
 pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
     (files.services, files.skip_dependencies) = (args.services.clone(), !args.include_deps);

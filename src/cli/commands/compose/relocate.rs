@@ -5,30 +5,31 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::api_access::ApiAccess;
+use skep_base::collections::BTreeSet;
+use skep_base::units::human_size_3;
+use skep_model::engine::node::Node;
+use skep_model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
+use skep_model::engine::service::Service;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE, contains};
+use skep_model::volume::is_bind;
+
 use super::move_edits;
-use crate::base::api_access::ApiAccess;
-use crate::base::collections::BTreeSet;
-use crate::base::units::human_size_3;
-use crate::cli::args::compose_data::Move;
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Client, data, encode, services};
-use crate::cli::commands::binds::host_warning;
-use crate::cli::commands::standby::{ask, switchover};
-use crate::cli::commands::volume_move::Evacuation;
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::{key_of, mounts};
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::architecture;
-use crate::cli::tasks::{self, ObservedTask};
-use crate::model::engine::node::Node;
-use crate::model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
-use crate::model::engine::service::Service;
-use crate::model::engine::standby::Standby;
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE, contains};
-use crate::model::volume::is_bind;
+use crate::args::compose_data::Move;
+use crate::client::query::resolve_node;
+use crate::client::{Client, data, encode, services};
+use crate::commands::binds::host_warning;
+use crate::commands::standby::{ask, switchover};
+use crate::commands::volume_move::Evacuation;
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::{key_of, mounts};
+use crate::error::{CliError, plain};
+use crate::output::architecture;
+use crate::tasks::{self, ObservedTask};
 
 /// How long the command waits for the services without data to run on the target.
 const START_WAIT_MAX: Duration = Duration::from_secs(300);

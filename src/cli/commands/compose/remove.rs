@@ -1,13 +1,14 @@
 //! `compose rm`. A container is removed with its service.
 
-use crate::cli::args::compose_containers::Rm;
-use crate::cli::context::{Context, confirm};
-use crate::cli::deploy::apply::{stop, volumes};
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::error::CliError;
-use crate::model::engine::service::Service;
+use skep_model::engine::service::Service;
+
+use crate::args::compose_containers::Rm;
+use crate::context::{Context, confirm};
+use crate::deploy::apply::{stop, volumes};
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::key_of;
+use crate::error::CliError;
 
 pub(super) fn run(args: &Rm, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let (mut stopped, progress) = (project.selected(), &mut ctx.for_progress());

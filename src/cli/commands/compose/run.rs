@@ -2,25 +2,26 @@
 //!
 //! The job gets new anonymous volumes.
 
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::kind::StartMode;
+use skep_model::name::NAME_BYTES_MAX;
+
 use super::{build, job};
-use crate::cli::args::compose::Run;
-use crate::cli::client::Client;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::apply::project_files;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::one_off::definition::await_client;
-use crate::cli::deploy::one_off::{self, Session};
-use crate::cli::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
-use crate::cli::deploy::select::{load_stack, position};
-use crate::cli::deploy::wait::{is_idle, replicas};
-use crate::cli::deploy::{cluster, deploy};
-use crate::cli::error::{CliError, report};
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::kind::StartMode;
-use crate::model::name::NAME_BYTES_MAX;
+use crate::args::compose::Run;
+use crate::client::Client;
+use crate::client::project::ProjectClient;
+use crate::context::{Context, Destination};
+use crate::deploy::apply::project_files;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::one_off::definition::await_client;
+use crate::deploy::one_off::{self, Session};
+use crate::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
+use crate::deploy::select::{load_stack, position};
+use crate::deploy::wait::{is_idle, replicas};
+use crate::deploy::{cluster, deploy};
+use crate::error::{CliError, report};
 
 /// A project keeps this many exited containers without a name. Older ones are removed.
 const KEPT_MAX: usize = 5;

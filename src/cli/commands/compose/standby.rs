@@ -1,18 +1,19 @@
 //! `compose standby …`. The manager finds the project's data, and the leader does the work.
 
-use crate::cli::args::compose_data::{Rm, StandbyCommand};
-use crate::cli::args::standby::{AddFlags, Ls};
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::standbys::fetch;
-use crate::cli::commands::standby;
-use crate::cli::context::Context;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::standby::explain_left_out;
-use crate::model::engine::project::{ProjectChange, ProjectState};
-use crate::model::engine::standby::Standby;
-use crate::model::engine::state::StandbyState;
-use crate::model::local_data::contains;
+use skep_model::engine::project::{ProjectChange, ProjectState};
+use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
+use skep_model::local_data::contains;
+
+use crate::args::compose_data::{Rm, StandbyCommand};
+use crate::args::standby::{AddFlags, Ls};
+use crate::client::project::ProjectClient;
+use crate::client::standbys::fetch;
+use crate::commands::standby;
+use crate::context::Context;
+use crate::deploy::deployed::Deployed;
+use crate::error::{CliError, plain};
+use crate::output::standby::explain_left_out;
 
 pub(super) fn run(
     command: StandbyCommand,

@@ -1,25 +1,26 @@
 //! `compose up`, and `create` and `scale`, which are forms of it.
 
+use skep_compose::project::is_enabled;
+use skep_compose::stack::Stack;
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::engine::project::ProjectChange;
+use skep_model::engine::service::Service;
+
 use super::attached::{Attached, aborts};
 use super::build;
-use crate::cli::args::compose::Up;
-use crate::cli::args::compose_containers::{Create, Scale};
-use crate::cli::client::project::ProjectClient;
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::apply::{project_files, stop, volumes};
-use crate::cli::deploy::cluster::older_disk;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
-use crate::cli::deploy::select::{full_names, load_stack, position};
-use crate::cli::deploy::spec::container;
-use crate::cli::deploy::wait::paused;
-use crate::cli::deploy::{self, cluster, deploy};
-use crate::cli::error::{CliError, plain};
-use crate::compose::project::is_enabled;
-use crate::compose::stack::Stack;
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::project::ProjectChange;
-use crate::model::engine::service::Service;
+use crate::args::compose::Up;
+use crate::args::compose_containers::{Create, Scale};
+use crate::client::project::ProjectClient;
+use crate::context::{Context, Destination};
+use crate::deploy::apply::{project_files, stop, volumes};
+use crate::deploy::cluster::older_disk;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy};
+use crate::deploy::select::{full_names, load_stack, position};
+use crate::deploy::spec::container;
+use crate::deploy::wait::paused;
+use crate::deploy::{self, cluster, deploy};
+use crate::error::{CliError, plain};
 
 pub(super) fn for_create(args: Create) -> Up {
     Up {

@@ -1,15 +1,16 @@
 //! `container ls`: the containers of all nodes, the newest first.
 
-use crate::cli::args::container::Ls;
-use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::client::query::{Filters, resolve_node};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, Row, report_errors, row, with_labels};
-use crate::cli::text::{ellipsis, short_id};
-use crate::model::engine::container::{ContainerSummary, MountPoint, SummaryPort};
-use crate::model::image::reference::strip_digest;
+use skep_model::engine::container::{ContainerSummary, MountPoint, SummaryPort};
+use skep_model::image::reference::strip_digest;
+
+use crate::args::container::Ls;
+use crate::client::nodes::{self, NodeClient};
+use crate::client::query::{Filters, resolve_node};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::format::{Listing, Row, report_errors, row, with_labels};
+use crate::text::{ellipsis, short_id};
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Image}}\t{{.Command}}\t{{.RunningFor}}\t{{.Status}}\t{{.Ports}}\t{{.Names}}\t{{.Node}}",
@@ -26,7 +27,7 @@ const LISTING: Listing<'_> = Listing {
 };
 
 /// Docker's width of the command column.
-pub(in crate::cli) const COMMAND_CHARS: usize = 20;
+pub(crate) const COMMAND_CHARS: usize = 20;
 
 /// Lists the containers of the nodes that respond, and fails afterwards if one did not.
 pub(super) fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
@@ -93,7 +94,7 @@ fn container_row(it: &ContainerSummary, node: &NodeClient, no_trunc: bool, now: 
 }
 
 /// The cells that `compose ps` has too.
-pub(in crate::cli) fn details(it: &ContainerSummary, now: i64) -> Row {
+pub(crate) fn details(it: &ContainerSummary, now: i64) -> Row {
     let created = jiff::Timestamp::from_second(it.created).unwrap_or_default();
     let mount_name =
         |it: &MountPoint| if it.name.is_empty() { &it.source } else { &it.name }.clone();

@@ -8,22 +8,23 @@ mod top;
 use std::io::BufReader;
 use std::time::{Duration, Instant};
 
+use skep_model::compose_labels::project_and_service;
+use skep_model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
+use skep_model::engine::stream::{DETAIL_NODE, DETAIL_TASK};
+use skep_model::engine::task::Task;
+use skep_model::kind::ServiceKind;
+use skep_model::task::TaskState;
+
 use super::run;
 use super::service::logs::parse_time;
-use crate::cli::args::container::{ContainerCommand, Inspect, Logs, Port, Restart, Stop};
-use crate::cli::attach::{self, exec};
-use crate::cli::client::{Client, Payload, container_path, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::files;
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::output::{age, format, log_stream};
-use crate::model::compose_labels::project_and_service;
-use crate::model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
-use crate::model::engine::stream::{DETAIL_NODE, DETAIL_TASK};
-use crate::model::engine::task::Task;
-use crate::model::kind::ServiceKind;
-use crate::model::task::TaskState;
+use crate::args::container::{ContainerCommand, Inspect, Logs, Port, Restart, Stop};
+use crate::attach::{self, exec};
+use crate::client::{Client, Payload, container_path, encode};
+use crate::context::Context;
+use crate::deploy::apply::files;
+use crate::error::{CliError, plain};
+use crate::json;
+use crate::output::{age, format, log_stream};
 
 /// `wait` fails after this many errors in a row, which are at least a second apart.
 const WAIT_FAILURES_MAX: u32 = 60;

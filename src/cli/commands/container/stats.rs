@@ -2,18 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::units::{bytes_size, human_size_3};
-use crate::cli::args::usage::Stats;
-use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::client::{Client, container_path};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::format::{Listing, Row, report_errors, row};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::text::short_id;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::usage::{ContainerUsage, Usage};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::units::{bytes_size, human_size_3};
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::usage::{ContainerUsage, Usage};
+
+use crate::args::usage::Stats;
+use crate::client::nodes::{self, NodeClient};
+use crate::client::{Client, container_path};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::format::{Listing, Row, report_errors, row};
+use crate::output::table::natural_cmp;
+use crate::text::short_id;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.CPUPerc}}\t{{.MemUsage}}\t{{.MemPerc}}\t{{.NetIO}}\t\

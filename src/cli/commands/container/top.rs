@@ -1,12 +1,13 @@
 //! `container top`.
 
-use crate::base::escape;
-use crate::cli::args::usage;
-use crate::cli::client::{container_path, encode};
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::output::table;
-use crate::model::engine::stats::Top;
+use skep_base::escape;
+use skep_model::engine::stats::Top;
+
+use crate::args::usage;
+use crate::client::{container_path, encode};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::table;
 
 pub(super) fn run(args: &usage::Top, ctx: &mut Context) -> Result<(), CliError> {
     let action = format!("top?ps_args={}", encode(&args.ps_options.join(" ")));

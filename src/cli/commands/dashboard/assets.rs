@@ -1,6 +1,6 @@
 //! The files of the page, embedded in the binary.
 
-use crate::cli::embedded::{Embedded, embed};
+use crate::embedded::{Embedded, embed};
 
 macro_rules! asset {
     ($name:literal, $content_type:literal) => {

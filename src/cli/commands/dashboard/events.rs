@@ -6,13 +6,13 @@ use std::io;
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
+use skep_model::engine::event::EventMessage;
+use skep_model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE};
 
 use super::feed::{Feed, Resource};
 use super::follow::{open, read_line};
-use crate::cli::client::Client;
-use crate::cli::error::CliError;
-use crate::model::engine::event::EventMessage;
-use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE};
+use crate::client::Client;
+use crate::error::CliError;
 
 /// Number of events that the page shows. Older ones are dropped.
 const EVENTS_MAX: usize = 100;

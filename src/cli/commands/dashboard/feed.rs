@@ -7,11 +7,10 @@ use std::sync::{Arc, Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::sync::Mutex;
-use crate::model::engine::node::Node;
-use crate::model::node::NodeState;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::sync::Mutex;
+use skep_model::engine::node::Node;
+use skep_model::node::NodeState;
 
 /// A resource that has its own polling thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,8 +3,8 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::time::Duration;
 
-use crate::cli::client::Client;
-use crate::cli::error::CliError;
+use crate::client::Client;
+use crate::error::CliError;
 
 /// The longest silence on a stream to the browser, and the interval of `keep_alive` calls.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

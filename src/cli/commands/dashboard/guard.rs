@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ring::hmac;
 
 use super::http::{Refusal, Request};
-use crate::cli::error::{CliError, plain};
+use crate::error::{CliError, plain};
 
 const UNKNOWN_HOST: Refusal = Refusal {
     status: "421 Misdirected Request",

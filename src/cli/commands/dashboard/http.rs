@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::base::http_request::{Head, HeadError};
+use skep_base::http_request::{Head, HeadError};
 
 /// Maximum size of a request head; a larger one gets status 431. Browsers send the cookies of all
 /// other servers on the same host.

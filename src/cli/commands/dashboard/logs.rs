@@ -8,12 +8,12 @@ use std::io::{self, BufRead, BufWriter, Read, Write};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
+use skep_model::engine::stream::{DETAIL_TASK, FRAME_HEADER, StdStream};
 
 use super::follow::{open, read_line};
 use super::summary::millis;
-use crate::cli::client::Client;
-use crate::cli::error::CliError;
-use crate::model::engine::stream::{DETAIL_TASK, FRAME_HEADER, StdStream};
+use crate::client::Client;
+use crate::error::CliError;
 
 /// Maximum size of a line, including its time and details. The rest is dropped.
 const LINE_BYTES_MAX: u64 = 8 << 10;

@@ -28,9 +28,9 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
 use self::guard::Guard;
-use crate::cli::args::dashboard::Dashboard;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
+use crate::args::dashboard::Dashboard;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const DEFAULT_PORT: u16 = 7380;

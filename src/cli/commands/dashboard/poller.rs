@@ -10,20 +10,20 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
+use skep_base::collections::BTreeSet;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::swarm::Swarm;
+use skep_model::engine::system::Info;
+use skep_model::engine::task::Task;
+use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::error_code::ErrorCode;
 
 use super::feed::{Feed, Resource};
 use super::{events, summary, usage};
-use crate::base::collections::BTreeSet;
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::error::CliError;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::swarm::Swarm;
-use crate::model::engine::system::Info;
-use crate::model::engine::task::Task;
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::error_code::ErrorCode;
+use crate::client::Client;
+use crate::client::query::Filters;
+use crate::error::CliError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 

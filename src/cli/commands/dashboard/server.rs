@@ -7,13 +7,14 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
+use skep_base::sync::Mutex;
+
 use super::follow::HEARTBEAT_INTERVAL;
 use super::guard::Guard;
 use super::http::{self, Refusal, Request};
 use super::poller::Poller;
 use super::{assets, logs};
-use crate::base::sync::Mutex;
-use crate::cli::client::Client;
+use crate::client::Client;
 
 /// Maximum number of connections. Further ones get status 503.
 const CONNECTIONS_MAX: usize = 64;

@@ -4,23 +4,23 @@
 //! config, because any of them may contain credentials.
 
 use serde_json::{Value, json};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::engine::standby::Standby;
+use skep_model::engine::task::{Task, TaskSpec};
+use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::image::reference::strip_digest;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::service::UpdateState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::commands::health::task::RatedTask;
-use crate::cli::commands::health::{self, Health};
-use crate::cli::commands::service::ls::mode;
-use crate::cli::output::age;
-use crate::cli::text::ellipsis;
-use crate::compose::stack::LABEL_NAMESPACE;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::engine::standby::Standby;
-use crate::model::engine::task::{Task, TaskSpec};
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::image::reference::strip_digest;
-use crate::model::service::UpdateState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::commands::health::task::RatedTask;
+use crate::commands::health::{self, Health};
+use crate::commands::service::ls::mode;
+use crate::output::age;
+use crate::text::ellipsis;
 
 /// Maximum number of stopped tasks per slot. Older ones are omitted.
 const SLOT_HISTORY_MAX: usize = 3;

@@ -4,16 +4,16 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
+use skep_base::collections::BTreeMap;
+use skep_model::engine::diagnosis::Warning;
+use skep_model::engine::usage::Usage;
 
 use super::feed::{Feed, Resource};
 use super::summary;
-use crate::base::collections::BTreeMap;
-use crate::cli::client::Client;
-use crate::cli::commands::health;
-use crate::cli::node_warnings;
-use crate::cli::output::age;
-use crate::model::engine::diagnosis::Warning;
-use crate::model::engine::usage::Usage;
+use crate::client::Client;
+use crate::commands::health;
+use crate::node_warnings;
+use crate::output::age;
 
 /// The shortest period over which a rate is computed.
 const SAMPLE_PAUSE: Duration = Duration::from_secs(1);

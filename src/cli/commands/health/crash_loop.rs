@@ -1,8 +1,9 @@
 //! Detects a crash loop in the history of a slot, also while the slot's task runs.
 
+use skep_model::verdict::Verdict;
+
 use super::task::RatedTask;
 use super::{MINUTE, SECOND, is_within, micros};
-use crate::model::verdict::Verdict;
 
 /// Older exits do not count.
 const WINDOW: i64 = 60 * MINUTE;

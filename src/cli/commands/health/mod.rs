@@ -1,7 +1,7 @@
 //! Rates the health of nodes, services and tasks. No I/O.
 //!
 //! The dashboard and `check --cluster` both report a problem if [`Health::is_problem`] holds, or if a
-//! standby has a [warning](crate::model::engine::standby::Standby::warning).
+//! standby has a [warning](skep_model::engine::standby::Standby::warning).
 //!
 //! **Invariant:** a reason quotes no environment value or secret, because the browser receives it.
 
@@ -10,10 +10,11 @@ pub(super) mod node;
 pub(super) mod service;
 pub(super) mod task;
 
-use crate::base::duration::human_duration;
-use crate::cli::node_warnings::sanitize;
-use crate::cli::output::age::parse_micros;
-use crate::cli::text::capitalize;
+use skep_base::duration::human_duration;
+
+use crate::node_warnings::sanitize;
+use crate::output::age::parse_micros;
+use crate::text::capitalize;
 
 /// Times in this module are Unix microseconds.
 const SECOND: i64 = 1_000_000;

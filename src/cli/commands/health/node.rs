@@ -1,12 +1,13 @@
 //! The health of a node: its state as the managers know it, and what the node itself reports.
 
+use skep_model::engine::diagnosis::{KIND_MEMORY_LIMIT, Warning};
+use skep_model::engine::node::Node;
+use skep_model::engine::state::Reachability;
+use skep_model::engine::usage::NodeUsage;
+use skep_model::node::NodeState;
+
 use super::{Health, Level, sentences};
-use crate::cli::text::capitalize;
-use crate::model::engine::diagnosis::{KIND_MEMORY_LIMIT, Warning};
-use crate::model::engine::node::Node;
-use crate::model::engine::state::Reachability;
-use crate::model::engine::usage::NodeUsage;
-use crate::model::node::NodeState;
+use crate::text::capitalize;
 
 const FULL_PERCENT: u64 = 90;
 const HOT_CELSIUS: i64 = 80;

@@ -1,16 +1,17 @@
 //! The health of a service, from its status and the history of its slots.
 
+use skep_model::engine::service::Service;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::service::UpdateState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
 use super::task::RatedTask;
 use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until};
-use crate::cli::deploy::wait::snapshot::is_periodic;
-use crate::cli::output::age;
-use crate::cli::tasks::rollback_cause;
-use crate::cli::update_lock;
-use crate::model::engine::service::Service;
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::service::UpdateState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::deploy::wait::snapshot::is_periodic;
+use crate::output::age;
+use crate::tasks::rollback_cause;
+use crate::update_lock;
 
 /// How long a failed task marks its service, even if its replacement runs.
 const RECENT_FAILURE: i64 = MINUTE;

@@ -1,15 +1,16 @@
 //! The health of a task.
 
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+use skep_model::node::NodeState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
 use super::{Health, Level, micros, time_until};
-use crate::cli::deploy::wait::snapshot::is_periodic;
-use crate::cli::output::{age, cause};
-use crate::cli::text::capitalize;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
-use crate::model::node::NodeState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::deploy::wait::snapshot::is_periodic;
+use crate::output::{age, cause};
+use crate::text::capitalize;
 
 #[derive(Debug)]
 pub(crate) struct RatedTask<'a> {

@@ -1,25 +1,25 @@
 //! Turns the flags of `run` and `create` into a project with one service, through a Compose document.
 
 use serde_json::{Value, json};
+use skep_compose::stack::{ResolveImage, Service, Stack};
+use skep_compose::translate::clean;
+use skep_model::compose_labels::CONFIG_FILES;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::container_spec::Mount;
+use skep_model::engine::image::ImageInspect;
+use skep_model::volume::is_anonymous;
 
-use crate::cli::args::image::Pull;
-use crate::cli::args::run::ContainerFlags;
-use crate::cli::client::{Client, container_path, encode};
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::one_off::definition::{KEY, mark_binds_local, translate};
-use crate::cli::deploy::options::parse_pull_policy;
-use crate::cli::deploy::spec::container;
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{self, Stored};
-use crate::cli::input::environment;
-use crate::cli::parse::{mount, value};
-use crate::compose::stack::{ResolveImage, Service, Stack};
-use crate::compose::translate::clean;
-use crate::model::compose_labels::CONFIG_FILES;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::container_spec::Mount;
-use crate::model::engine::image::ImageInspect;
-use crate::model::volume::is_anonymous;
+use crate::args::image::Pull;
+use crate::args::run::ContainerFlags;
+use crate::client::{Client, container_path, encode};
+use crate::context::{Context, Destination};
+use crate::deploy::one_off::definition::{KEY, mark_binds_local, translate};
+use crate::deploy::options::parse_pull_policy;
+use crate::deploy::spec::container;
+use crate::error::{CliError, plain};
+use crate::images::{self, Stored};
+use crate::input::environment;
+use crate::parse::{mount, value};
 
 /// `words` has the image and the command.
 pub(super) fn stack(

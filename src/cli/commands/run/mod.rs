@@ -7,26 +7,27 @@ mod removal;
 
 use std::io::IsTerminal;
 
-use crate::cli::args::container::{Attach, Start};
-use crate::cli::args::run::{ContainerFlags, Create, Run};
-use crate::cli::attach::{self, signals};
-use crate::cli::client::{Client, container_path, data, services};
-pub(super) use crate::cli::commands::run::removal::prune;
-pub(super) use crate::cli::commands::run::removal::remove;
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::one_off::definition::{KEY, await_client, make_one_off, share_volumes};
-use crate::cli::deploy::one_off::{self, Session, fail, project_of};
-use crate::cli::deploy::options::{DeployOptions, parse_pull_policy};
-use crate::cli::deploy::{cluster, deploy};
-use crate::cli::error::{CliError, plain, report};
-use crate::cli::output::age::now_micros;
-use crate::compose::stack::Service as Wanted;
-use crate::model::container::LEVEL;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::service::Service;
-use crate::model::engine::stream::DETAIL_SERVICE;
-use crate::model::engine::task::Task;
-use crate::model::kind::StartMode;
+use skep_compose::stack::Service as Wanted;
+use skep_model::container::LEVEL;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::service::Service;
+use skep_model::engine::stream::DETAIL_SERVICE;
+use skep_model::engine::task::Task;
+use skep_model::kind::StartMode;
+
+use crate::args::container::{Attach, Start};
+use crate::args::run::{ContainerFlags, Create, Run};
+use crate::attach::{self, signals};
+use crate::client::{Client, container_path, data, services};
+pub(super) use crate::commands::run::removal::prune;
+pub(super) use crate::commands::run::removal::remove;
+use crate::context::{Context, Destination};
+use crate::deploy::one_off::definition::{KEY, await_client, make_one_off, share_volumes};
+use crate::deploy::one_off::{self, Session, fail, project_of};
+use crate::deploy::options::{DeployOptions, parse_pull_policy};
+use crate::deploy::{cluster, deploy};
+use crate::error::{CliError, plain, report};
+use crate::output::age::now_micros;
 
 /// Docker's exit status if the command itself has failed.
 const NOT_STARTED: u8 = 125;

@@ -1,19 +1,20 @@
 //! `rm` and `container prune`. A container is removed with its service.
 
-use super::service_of;
-use crate::cli::args::container::{Prune, Rm};
-use crate::cli::client::{Payload, container_path};
-use crate::cli::commands::service::logs::parse_time;
-use crate::cli::context::{Context, Destination, confirm};
-use crate::cli::deploy::apply::{stop, volumes};
-use crate::cli::deploy::one_off::{self, project_of};
-use crate::cli::deploy::wait::is_idle;
-use crate::cli::error::{CliError, plain, report};
-use crate::cli::output::age;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::service::Service;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::service::Service;
 
-pub(in crate::cli::commands) fn remove(
+use super::service_of;
+use crate::args::container::{Prune, Rm};
+use crate::client::{Payload, container_path};
+use crate::commands::service::logs::parse_time;
+use crate::context::{Context, Destination, confirm};
+use crate::deploy::apply::{stop, volumes};
+use crate::deploy::one_off::{self, project_of};
+use crate::deploy::wait::is_idle;
+use crate::error::{CliError, plain, report};
+use crate::output::age;
+
+pub(in crate::commands) fn remove(
     name: &str,
     args: &Rm,
     ctx: &mut Context,
@@ -63,7 +64,7 @@ pub(in crate::cli::commands) fn remove(
     ctx.print_line(name)
 }
 
-pub(in crate::cli::commands) fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::commands) fn prune(args: &Prune, ctx: &mut Context) -> Result<(), CliError> {
     let until = args.filter.as_deref().map(parse_until).transpose()?.unwrap_or(i64::MAX);
     let is_old = |service: &Service| {
         age::parse_micros(&service.created_at).is_some_and(|micros| micros / 1_000_000 < until)
@@ -74,7 +75,7 @@ pub(in crate::cli::commands) fn prune(args: &Prune, ctx: &mut Context) -> Result
         return Ok(());
     }
     let services: Vec<Service> = ctx.client.get("/services")?;
-    let tasks = crate::cli::tasks::fetch(&ctx.client, &<_>::default())?;
+    let tasks = crate::tasks::fetch(&ctx.client, &<_>::default())?;
     let is_from_run = |it: &&Service| it.spec.kind().is_standalone() || it.spec.kind().is_one_off();
     for service in
         services.iter().filter(is_from_run).filter(|it| is_idle(it, &tasks) && is_old(it))

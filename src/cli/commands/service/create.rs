@@ -1,24 +1,25 @@
 //! `service create`: builds a `ServiceSpec` from flags, sends it and waits for convergence.
 
-use super::flags::{self, labels};
-use super::{health, lists, payloads, progress, update};
-use crate::cli::args::create::Create;
-use crate::cli::args::service_flags::ServiceFlags;
-use crate::cli::client::data::check_feature_level;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth::requested_header;
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::environment;
-use crate::cli::parse::value;
-use crate::cli::{images, node_warnings};
-use crate::compose::translate::clean;
-use crate::model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
-use crate::model::engine::service::{
+use skep_compose::translate::clean;
+use skep_model::engine::container_spec::{ContainerSpec, DnsConfig, Mount};
+use skep_model::engine::service::{
     EndpointSpec, ReplicatedJob, ReplicatedService, ServiceMode, ServiceSpec,
 };
-use crate::model::engine::task::{Placement, PlacementPreference, RestartPolicy, SpreadOver};
-use crate::model::engine::{Created, Empty};
-use crate::model::spec_check::check_port_count;
+use skep_model::engine::task::{Placement, PlacementPreference, RestartPolicy, SpreadOver};
+use skep_model::engine::{Created, Empty};
+use skep_model::spec_check::check_port_count;
+
+use super::flags::{self, labels};
+use super::{health, lists, payloads, progress, update};
+use crate::args::create::Create;
+use crate::args::service_flags::ServiceFlags;
+use crate::client::data::check_feature_level;
+use crate::context::Context;
+use crate::credentials::registry_auth::requested_header;
+use crate::error::{CliError, plain};
+use crate::input::environment;
+use crate::parse::value;
+use crate::{images, node_warnings};
 
 /// Creates a service and, unless detached, waits until it converges.
 pub(crate) fn run(args: Create, ctx: &mut Context) -> Result<(), CliError> {

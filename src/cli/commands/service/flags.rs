@@ -1,11 +1,12 @@
 //! Applies the flags that `service create` and `service update` share to a spec.
 
-use crate::cli::args::service_flags::ServiceFlags;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::{ServiceSpec, UpdateConfig};
-use crate::model::engine::task::TaskSpec;
-use crate::model::engine::{Driver, Labels};
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::service::{ServiceSpec, UpdateConfig};
+use skep_model::engine::task::TaskSpec;
+use skep_model::engine::{Driver, Labels};
+
+use crate::args::service_flags::ServiceFlags;
+use crate::error::{CliError, plain};
 
 /// Rejects the Docker flags that skep does not support yet. They are never ignored.
 pub(super) fn check_supported(args: &ServiceFlags) -> Result<(), CliError> {

@@ -1,8 +1,9 @@
 //! Applies the `--health-*` and `--no-healthcheck` flags.
 
-use crate::cli::args::service_flags::HealthFlags;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::container_spec::HealthConfig;
+use skep_model::engine::container_spec::HealthConfig;
+
+use crate::args::service_flags::HealthFlags;
+use crate::error::{CliError, plain};
 
 /// Applies the flags to `check`, with Docker's rules.
 pub(crate) fn apply(check: &mut Option<HealthConfig>, flags: &HealthFlags) -> Result<(), CliError> {

@@ -1,11 +1,12 @@
 //! `service inspect`.
 
+use skep_model::engine::service::Service;
+
 use super::{networks, path, pretty};
-use crate::cli::args::service::Inspect;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::format;
-use crate::model::engine::service::Service;
+use crate::args::service::Inspect;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::format;
 
 /// Prints services as JSON, through a template, or in the `--pretty` layout.
 pub(crate) fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
@@ -26,7 +27,7 @@ pub(crate) fn run(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
         for text in &found {
             let mut service: Service = format::decode_for_display(text)?;
             networks::resolve_names(&ctx.client, &mut service.spec);
-            ctx.print(&pretty::render(&service, crate::cli::output::age::now_micros()))?;
+            ctx.print(&pretty::render(&service, crate::output::age::now_micros()))?;
         }
     } else {
         ctx.print(&format::inspect("Service", &found, args.format.as_deref())?)?;

@@ -3,13 +3,14 @@
 //! Existing entries keep their order and new ones are appended. Reordering would change the spec
 //! and replace every task, and the order of name servers is significant. (Docker sorts most lists.)
 
-use crate::cli::input::environment;
-use crate::cli::parse::port::Removal;
-use crate::model::engine::Labels;
-use crate::model::engine::container_spec::Privileges;
-use crate::model::engine::service::PortConfig;
-use crate::model::engine::task::{DiscreteGenericResource, GenericResource};
-use crate::model::resource::Generic;
+use skep_model::engine::Labels;
+use skep_model::engine::container_spec::Privileges;
+use skep_model::engine::service::PortConfig;
+use skep_model::engine::task::{DiscreteGenericResource, GenericResource};
+use skep_model::resource::Generic;
+
+use crate::input::environment;
+use crate::parse::port::Removal;
 
 /// Removes by key, then adds `K=V`, so a key that is in both lists is kept.
 pub(crate) fn map(map: &mut Labels, remove: &[String], add: &[String]) {
@@ -186,9 +187,10 @@ pub(crate) fn hosts(list: &mut Vec<String>, remove: &[String], add: &[String]) {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::engine::container_spec::Mount;
+
     use super::*;
-    use crate::cli::parse::port;
-    use crate::model::engine::container_spec::Mount;
+    use crate::parse::port;
 
     fn texts(list: &[&str]) -> Vec<String> {
         list.iter().map(|text| (*text).to_owned()).collect()

@@ -4,25 +4,25 @@ use std::io::BufReader;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
+use skep_base::collections::BTreeMap;
+use skep_base::duration::parse_duration;
+use skep_base::escape;
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::engine::service::Service;
+use skep_model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
+use skep_model::engine::task::{LocalTasks, Task};
+use skep_model::error_code::ErrorCode;
 
 use super::path;
-use crate::base::collections::BTreeMap;
-use crate::base::duration::parse_duration;
-use crate::base::escape;
-use crate::cli::args::service::Logs;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::commands::tasks::NameResolver;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::log_stream::{copy_frames, copy_raw};
-use crate::cli::tasks::LOCAL_PATH;
-use crate::cli::text::short_id;
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::service::Service;
-use crate::model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
-use crate::model::engine::task::{LocalTasks, Task};
-use crate::model::error_code::ErrorCode;
+use crate::args::service::Logs;
+use crate::client::{Client, Payload, encode};
+use crate::commands::tasks::NameResolver;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::log_stream::{copy_frames, copy_raw};
+use crate::tasks::LOCAL_PATH;
+use crate::text::short_id;
 
 /// Streams the logs of a service or of one task.
 pub(crate) fn run(args: &Logs, ctx: &mut Context) -> Result<(), CliError> {
@@ -171,7 +171,7 @@ fn request_path(route: &str, args: &Logs) -> Result<String, CliError> {
 
 /// Converts an RFC 3339 time, a date, a Unix time or a duration such as `42m` to Unix seconds. A
 /// time without a zone is local. `0` means the epoch, not a zero duration.
-pub(in crate::cli) fn parse_time(
+pub(crate) fn parse_time(
     flag: &str,
     text: &str,
     now: u64,

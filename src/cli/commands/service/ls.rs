@@ -1,14 +1,15 @@
 //! `service ls`.
 
-use crate::cli::args::service::Ls;
-use crate::cli::client::query::Filters;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::table::natural_cmp;
-use crate::cli::text::short_id;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::image::reference::strip_digest;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::image::reference::strip_digest;
+
+use crate::args::service::Ls;
+use crate::client::query::Filters;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::format::{Listing, Row, row};
+use crate::output::table::natural_cmp;
+use crate::text::short_id;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}}\t{{.Name}}\t{{.Mode}}\t{{.Replicas}}\t{{.Image}}\t{{.Ports}}",
@@ -68,7 +69,7 @@ fn replicas(service: &Service) -> String {
     if service.spec.stopped {
         return text + " (stopped)";
     }
-    if let Some(summary) = crate::cli::output::schedule::summary(service) {
+    if let Some(summary) = crate::output::schedule::summary(service) {
         return format!("{text} ({summary})");
     }
     let placement = service.spec.task_template.placement.as_ref();

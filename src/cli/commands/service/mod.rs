@@ -1,29 +1,30 @@
 //! The `service` subcommands. `rm` and `rollback` are here; the others have their own modules.
 
-pub mod create;
-pub mod flags;
-pub mod health;
-pub mod inspect;
-pub mod lists;
-pub mod logs;
-pub mod ls;
-pub mod networks;
-pub mod payloads;
-pub mod pretty;
-pub mod progress;
-pub mod ps;
-pub mod scale;
-pub mod schedule;
-pub mod update;
-pub mod watch;
+pub(crate) mod create;
+pub(crate) mod flags;
+pub(crate) mod health;
+pub(crate) mod inspect;
+pub(crate) mod lists;
+pub(crate) mod logs;
+pub(crate) mod ls;
+pub(crate) mod networks;
+pub(crate) mod payloads;
+pub(crate) mod pretty;
+pub(crate) mod progress;
+pub(crate) mod ps;
+pub(crate) mod scale;
+pub(crate) mod schedule;
+pub(crate) mod update;
+pub(crate) mod watch;
 
-use crate::cli::args::service::{Rm, Rollback, ServiceCommand};
-use crate::cli::client::Client;
-use crate::cli::client::services::{path, send};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings;
-use crate::model::engine::service::Service;
+use skep_model::engine::service::Service;
+
+use crate::args::service::{Rm, Rollback, ServiceCommand};
+use crate::client::Client;
+use crate::client::services::{path, send};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::node_warnings;
 
 /// Runs one command.
 pub(crate) fn run(command: ServiceCommand, ctx: &mut Context) -> Result<(), CliError> {

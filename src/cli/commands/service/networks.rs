@@ -1,11 +1,12 @@
 //! Networks of a service: `service update --network-add` and `--network-rm`, and names for `--pretty`.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::client::{Client, encode};
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::network::NetworkResource;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::NetworkAttachmentConfig;
+use skep_base::collections::BTreeSet;
+use skep_model::engine::network::NetworkResource;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::task::NetworkAttachmentConfig;
+
+use crate::client::{Client, encode};
+use crate::error::{CliError, plain};
 
 fn look_up(client: &Client, network_name: &str) -> Result<NetworkResource, CliError> {
     client.get(&format!("/networks/{}", encode(network_name)))

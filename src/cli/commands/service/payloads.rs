@@ -1,17 +1,18 @@
 //! Applies `--secret`, `--config` and their `-add` and `-rm` forms to a service's spec.
 
-use crate::cli::client::query::Filters;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::parse::file_ref::FileFlag;
-use crate::model::engine::container_spec::{
+use skep_model::engine::container_spec::{
     ConfigReference, ContainerSpec, FileTarget, SecretReference,
 };
-use crate::model::engine::payload::Payload;
-use crate::model::payload::PayloadKind;
+use skep_model::engine::payload::Payload;
+use skep_model::payload::PayloadKind;
+
+use crate::client::query::Filters;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::parse::file_ref::FileFlag;
 
 /// A reference to a secret or to a config.
-pub trait Reference: Sized {
+pub(crate) trait Reference: Sized {
     /// Which of the two.
     const KIND: PayloadKind;
     /// Builds a reference.

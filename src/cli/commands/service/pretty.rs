@@ -2,16 +2,17 @@
 
 use std::fmt::{self, Write};
 
+use skep_base::duration::format_duration;
+use skep_base::units::{bytes_size, format_cpus};
+use skep_model::engine::Labels;
+use skep_model::engine::container_spec::{ContainerSpec, HealthConfig};
+use skep_model::engine::service::{PortConfig, Service, UpdateConfig};
+use skep_model::engine::task::{ResourceRequirements, TaskSpec};
+
 use super::{ls, payloads};
-use crate::base::duration::format_duration;
-use crate::base::units::{bytes_size, format_cpus};
-use crate::cli::args::run_flags;
-use crate::cli::output::age;
-use crate::cli::text::{capitalize, write_if_set};
-use crate::model::engine::Labels;
-use crate::model::engine::container_spec::{ContainerSpec, HealthConfig};
-use crate::model::engine::service::{PortConfig, Service, UpdateConfig};
-use crate::model::engine::task::{ResourceRequirements, TaskSpec};
+use crate::args::run_flags;
+use crate::output::age;
+use crate::text::{capitalize, write_if_set};
 
 /// Renders a service in Docker's `--pretty` layout. `now` is in Unix microseconds.
 pub(crate) fn render(service: &Service, now: i64) -> String {
@@ -28,7 +29,7 @@ fn write(out: &mut String, service: &Service, now: i64) -> fmt::Result {
     writeln!(out, "\nID:\t\t{}\nName:\t\t{}", service.id, spec.name)?;
     write_pairs(out, "Labels:", &spec.labels)?;
     writeln!(out, "Service Mode:\t{}", capitalize(ls::mode(service)))?;
-    if let Some(text) = crate::cli::output::schedule::describe(service) {
+    if let Some(text) = crate::output::schedule::describe(service) {
         writeln!(out, " Schedule:\t{text}")?;
     }
     if let Some(mode) = &spec.mode.replicated {

@@ -10,17 +10,17 @@ use std::time::Instant;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use skep_model::engine::service::Service;
 
 use super::path;
 use super::watch::{ServiceSnapshot, WaitOutcome, Watch};
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::context::{Context, columns};
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings;
-use crate::cli::output::screen::Screen;
-use crate::cli::tasks::failed_task;
-use crate::model::engine::service::Service;
+use crate::client::Client;
+use crate::client::query::Filters;
+use crate::context::{Context, columns};
+use crate::error::{CliError, plain};
+use crate::node_warnings;
+use crate::output::screen::Screen;
+use crate::tasks::failed_task;
 
 /// Poll interval in milliseconds.
 const POLL_INTERVAL_MILLIS: u16 = 200;
@@ -51,7 +51,7 @@ fn watch(
     ctx.flush()?;
     loop {
         let snapshot = fetch_snapshot(&ctx.client, id)?;
-        if let Some(text) = crate::cli::output::schedule::describe(&snapshot.service) {
+        if let Some(text) = crate::output::schedule::describe(&snapshot.service) {
             return if quiet { Ok(()) } else { ctx.print_line(&format!("Schedule: {text}")) };
         }
         let millis = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -98,7 +98,7 @@ fn signal_error(error: nix::errno::Errno) -> CliError {
 fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError> {
     let service: Service = client.get(&path(id)).map_err(|error| super::not_found(error, id))?;
     let filters = Filters::default().with("service", id).with("_up-to-date", "true");
-    let tasks = crate::cli::tasks::fetch(client, &filters)?;
+    let tasks = crate::tasks::fetch(client, &filters)?;
     // After a rollback the failed task is not up to date, so the list does not contain it.
     let failed = failed_task(client, &service);
     Ok(ServiceSnapshot { service, tasks, failed })

@@ -1,16 +1,17 @@
 //! `service ps`.
 
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+
 use super::path;
-use crate::cli::args::service::Ps;
-use crate::cli::client::Client;
-use crate::cli::client::query::{Filters, resolve_node};
-use crate::cli::commands::tasks::{self, LISTING, NameResolver};
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::node_warnings::sanitize;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::args::service::Ps;
+use crate::client::Client;
+use crate::client::query::{Filters, resolve_node};
+use crate::commands::tasks::{self, LISTING, NameResolver};
+use crate::context::Context;
+use crate::error::CliError;
+use crate::node_warnings::sanitize;
 
 /// Lists the tasks of services. Warnings and unknown services are reported after the table.
 pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
@@ -31,8 +32,7 @@ pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
     }
     ctx.flush()?;
     for service @ Service { spec, warnings, .. } in &services {
-        if let Some(text) = crate::cli::output::schedule::describe(service).filter(|_| !list.quiet)
-        {
+        if let Some(text) = crate::output::schedule::describe(service).filter(|_| !list.quiet) {
             ctx.print_error(&format!("Schedule of {}: {text}", spec.name))?;
         }
         for text in warnings {
@@ -63,7 +63,7 @@ fn filters(client: &Client, args: &Ps, ids: &[String]) -> Result<Filters, CliErr
     let mut filters = Filters::new(&args.list.filter);
     for name in filters.take("node") {
         let name = resolve_node(client, &name)?;
-        let node: Node = client.get(&format!("/nodes/{}", crate::cli::client::encode(&name)))?;
+        let node: Node = client.get(&format!("/nodes/{}", crate::client::encode(&name)))?;
         filters = filters.with("node", &node.id);
     }
     Ok(ids.iter().fold(filters, |filters, id| filters.with("service", id)))

@@ -1,12 +1,13 @@
 //! `service scale`.
 
+use skep_base::units::parse_uint;
+
 use super::{find, progress, update};
-use crate::base::units::parse_uint;
-use crate::cli::args::service::Scale;
-use crate::cli::client::retry_on_conflict;
-use crate::cli::client::services::send;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
+use crate::args::service::Scale;
+use crate::client::retry_on_conflict;
+use crate::client::services::send;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// Scales each service in turn, then waits for each to converge.
 pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
+use skep_base::escape;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+
 use super::{find, progress};
-use crate::base::escape;
-use crate::cli::args::service::Run;
-use crate::cli::client::query::Filters;
-use crate::cli::client::retry_on_conflict;
-use crate::cli::client::services::send;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
+use crate::args::service::Run;
+use crate::client::query::Filters;
+use crate::client::retry_on_conflict;
+use crate::client::services::send;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -1,20 +1,21 @@
 //! `service update`: reads the service, edits its spec by the flags, sends it back.
 
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::task::TaskSpec;
+
 use super::create::{self, spread};
 use super::flags::{self, set};
 use super::{find, health, lists, networks, payloads, progress};
-use crate::cli::args::service::Rollback;
-use crate::cli::args::update::Update;
-use crate::cli::client::data::check_feature_level;
-use crate::cli::client::retry_on_conflict;
-use crate::cli::client::services::send;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth::requested_header;
-use crate::cli::error::{CliError, plain};
-use crate::cli::{images, node_warnings};
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::TaskSpec;
+use crate::args::service::Rollback;
+use crate::args::update::Update;
+use crate::client::data::check_feature_level;
+use crate::client::retry_on_conflict;
+use crate::client::services::send;
+use crate::context::Context;
+use crate::credentials::registry_auth::requested_header;
+use crate::error::{CliError, plain};
+use crate::{images, node_warnings};
 
 /// Updates a service and, without `--detach`, waits until it converges.
 pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {

@@ -1,10 +1,11 @@
 //! `stack config`: prints the loaded project. It needs no daemon.
 
-use crate::cli::args::stack::Config;
-use crate::cli::context::Context;
-use crate::cli::deploy::load::{LoadOptions, load, parse_format, split_files};
-use crate::cli::error::CliError;
-use crate::compose::print::print;
+use skep_compose::print::print;
+
+use crate::args::stack::Config;
+use crate::context::Context;
+use crate::deploy::load::{LoadOptions, load, parse_format, split_files};
+use crate::error::CliError;
 
 pub(super) fn run(args: Config, ctx: &mut Context) -> Result<(), CliError> {
     let format = parse_format(args.format.as_deref())?;

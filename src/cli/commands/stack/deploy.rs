@@ -1,12 +1,13 @@
 //! `stack deploy`.
 
-use crate::cli::args::stack::Deploy;
-use crate::cli::context::Context;
-use crate::cli::deploy::deploy;
-use crate::cli::deploy::load::{self, HostFiles, LoadOptions};
-use crate::cli::deploy::options::{DeployOptions, Goal};
-use crate::cli::error::CliError;
-use crate::compose::stack::Defaults;
+use skep_compose::stack::Defaults;
+
+use crate::args::stack::Deploy;
+use crate::context::Context;
+use crate::deploy::deploy;
+use crate::deploy::load::{self, HostFiles, LoadOptions};
+use crate::deploy::options::{DeployOptions, Goal};
+use crate::error::CliError;
 
 pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     let project = load::load(&LoadOptions {

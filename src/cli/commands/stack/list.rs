@@ -1,17 +1,18 @@
 //! `stack ls`, `stack services` and `stack ps`.
 
-use crate::base::collections::BTreeMap;
-use crate::cli::args::service::{Ps as ServicePs, PsArgs};
-use crate::cli::args::stack::{Ls, Ps, Services};
-use crate::cli::client::query::Filters;
-use crate::cli::commands::service;
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::table::natural_cmp;
-use crate::model::engine::service::Service;
+use skep_base::collections::BTreeMap;
+use skep_model::engine::service::Service;
+
+use crate::args::service::{Ps as ServicePs, PsArgs};
+use crate::args::stack::{Ls, Ps, Services};
+use crate::client::query::Filters;
+use crate::commands::service;
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::spec::stack_of;
+use crate::error::{CliError, plain};
+use crate::output::format::{Listing, Row, row};
+use crate::output::table::natural_cmp;
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.Name}}\t{{.Services}}",

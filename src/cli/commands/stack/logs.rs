@@ -1,13 +1,14 @@
 //! `stack logs`.
 
-use crate::base::nearest::nearest;
-use crate::cli::args::service::Logs as ServiceLogs;
-use crate::cli::args::stack::Logs;
-use crate::cli::commands::service;
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::service::Service;
+use skep_base::nearest::nearest;
+use skep_model::engine::service::Service;
+
+use crate::args::service::Logs as ServiceLogs;
+use crate::args::stack::Logs;
+use crate::commands::service;
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::error::{CliError, plain};
 
 pub(super) fn run(args: Logs, ctx: &mut Context) -> Result<(), CliError> {
     let Logs { follow, no_task_ids, raw, since, tail, timestamps, stack, services: requested } =

@@ -6,9 +6,9 @@ mod list;
 mod logs;
 mod remove;
 
-use crate::cli::args::stack::StackCommand;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
+use crate::args::stack::StackCommand;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// Runs a `stack` command.
 pub(crate) fn run(command: StackCommand, ctx: &mut Context) -> Result<(), CliError> {

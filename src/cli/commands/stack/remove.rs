@@ -1,10 +1,10 @@
 //! `stack rm`. Volumes are never removed.
 
-use crate::cli::args::stack::Rm;
-use crate::cli::context::Context;
-use crate::cli::deploy::removal::list_removals;
-use crate::cli::deploy::wait::wait_until_stopped;
-use crate::cli::error::{CliError, plain};
+use crate::args::stack::Rm;
+use crate::context::Context;
+use crate::deploy::removal::list_removals;
+use crate::deploy::wait::wait_until_stopped;
+use crate::error::{CliError, plain};
 
 pub(super) fn run(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let (mut incomplete, mut shared) = (Vec::new(), Vec::new());

@@ -1,19 +1,20 @@
 //! Lists, promotes and removes the copies that nodes have from an earlier swarm.
 
+use skep_model::engine::node::Node;
+use skep_model::engine::standby::{DetachedCopy, Standby};
+use skep_model::engine::state::StandbyState;
+use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::error_code::ErrorCode;
+use skep_model::node::NodeState;
+use skep_model::volume::{argument, describe};
+
 use super::{ask, fetch, names};
-use crate::cli::args::standby::Promote;
-use crate::cli::client::{Client, encode};
-use crate::cli::commands::binds::report_replaced_edits;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::model::engine::node::Node;
-use crate::model::engine::standby::{DetachedCopy, Standby};
-use crate::model::engine::state::StandbyState;
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::error_code::ErrorCode;
-use crate::model::node::NodeState;
-use crate::model::volume::{argument, describe};
+use crate::args::standby::Promote;
+use crate::client::{Client, encode};
+use crate::commands::binds::report_replaced_edits;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
 
 const PATH: &str = "/skep/detached-copies";
 

@@ -1,21 +1,22 @@
 //! `volume history` and `volume restore`.
 
+use skep_base::escape;
+use skep_base::units::human_size_3;
+use skep_model::engine::standby::{RestorePoint, Standby};
+use skep_model::engine::state::StandbyState;
+use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::local_data::contains;
+use skep_model::restore_point::Reason;
+use skep_model::volume::{argument, describe};
+
 use super::{PATH, ask, fetch, find, names, normalize, services, watch};
-use crate::base::escape;
-use crate::base::units::human_size_3;
-use crate::cli::args::standby::{History, Restore};
-use crate::cli::client::{Client, encode};
-use crate::cli::commands::service::logs::parse_time;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::model::engine::standby::{RestorePoint, Standby};
-use crate::model::engine::state::StandbyState;
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::local_data::contains;
-use crate::model::restore_point::Reason;
-use crate::model::volume::{argument, describe};
+use crate::args::standby::{History, Restore};
+use crate::client::{Client, encode};
+use crate::commands::service::logs::parse_time;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::age;
+use crate::output::format::{Listing, Row, row};
 
 /// How long the CLI waits for a new volume.
 const COPY_TIMEOUT_SECS: u64 = 24 * 3_600;
@@ -82,7 +83,7 @@ impl Points {
     }
 }
 
-pub(in crate::cli::commands) fn list(args: &History, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::commands) fn list(args: &History, ctx: &mut Context) -> Result<(), CliError> {
     let points = Points::fetch(&ctx.client, &normalize(&args.volume), args.node.as_deref())?;
     let to_row = |it: &RestorePoint| {
         row([
@@ -96,7 +97,7 @@ pub(in crate::cli::commands) fn list(args: &History, ctx: &mut Context) -> Resul
     ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
-pub(in crate::cli::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<(), CliError> {
     let (name, node) = (normalize(&args.volume), args.node.as_deref());
     if args.at.is_none() && args.into.is_none() {
         return Err(plain(format!(

@@ -9,30 +9,31 @@ pub(super) mod switchover;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use skep_base::escape;
+use skep_base::units::{bytes_size, human_size_3};
+use skep_model::engine::node::Node;
+use skep_model::engine::standby::{Standby, StandbyRequest, StandbySettings};
+use skep_model::engine::state::StandbyState;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::standby::FailureKind;
+use skep_model::standby::{EXCLUSION_LEVEL, Settings};
+use skep_model::volume::{describe, is_bind};
+
 pub(super) use self::promote::{promote, promote_after_loss};
-use crate::base::escape;
-use crate::base::units::{bytes_size, human_size_3};
-use crate::cli::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
-use crate::cli::client::data::feature_level;
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::standbys::{PATH, fetch};
-use crate::cli::client::{Client, encode};
-use crate::cli::context::{Context, confirm};
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::architecture;
-use crate::cli::output::format::{Listing, Row, row};
-use crate::cli::output::standby::{
+use crate::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
+use crate::client::data::feature_level;
+use crate::client::query::resolve_node;
+use crate::client::standbys::{PATH, fetch};
+use crate::client::{Client, encode};
+use crate::context::{Context, confirm};
+use crate::error::{CliError, plain};
+use crate::output::architecture;
+use crate::output::format::{Listing, Row, row};
+use crate::output::standby::{
     duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
     warn_if_worker,
 };
-use crate::cli::text::capitalize;
-use crate::model::engine::node::Node;
-use crate::model::engine::standby::{Standby, StandbyRequest, StandbySettings};
-use crate::model::engine::state::StandbyState;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::standby::FailureKind;
-use crate::model::standby::{EXCLUSION_LEVEL, Settings};
-use crate::model::volume::{describe, is_bind};
+use crate::text::capitalize;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

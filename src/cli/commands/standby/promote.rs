@@ -1,17 +1,18 @@
 //! `volume promote`. It accepts a loss of writes only after it has printed a warning.
 
+use skep_base::escape;
+use skep_model::engine::node::Node;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
+use skep_model::node::NodeState;
+use skep_model::standby::FailureKind;
+use skep_model::volume::argument;
+
 use super::{PATH, age, ask, fetch, find, names, normalize, switchover, watch};
-use crate::base::escape;
-use crate::cli::args::standby::Promote;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::architecture;
-use crate::model::engine::node::Node;
-use crate::model::engine::standby::Standby;
-use crate::model::engine::state::StandbyState;
-use crate::model::node::NodeState;
-use crate::model::standby::FailureKind;
-use crate::model::volume::argument;
+use crate::args::standby::Promote;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::output::architecture;
 
 /// Whether a promotion may lose the writes since the last round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +69,7 @@ const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
     }
 }
 
-pub(in crate::cli::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
     let name = normalize(&args.volume);
     if let Some(copy) = super::detached::find(&ctx.client, &name, args.node.as_deref())? {
         return copy.promote(args, ctx);
@@ -207,7 +208,7 @@ pub(super) fn attempt(
 }
 
 /// Promotes a standby whose holder is lost. Returns why that has failed.
-pub(in crate::cli::commands) fn promote_after_loss(
+pub(in crate::commands) fn promote_after_loss(
     id: &str,
     allow_damaged: bool,
     ctx: &mut Context,

@@ -5,17 +5,18 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::escape;
+use skep_model::engine::restore::RestoreStatus;
+use skep_model::engine::service::Service;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::volume::ClusterVolumeList;
+
 use super::POLL_INTERVAL;
-use crate::base::escape;
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::tasks;
-use crate::model::engine::restore::RestoreStatus;
-use crate::model::engine::service::Service;
-use crate::model::engine::standby::Standby;
-use crate::model::engine::volume::ClusterVolumeList;
+use crate::client::Client;
+use crate::client::query::Filters;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::tasks;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -2,24 +2,25 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::escape;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
+use skep_model::standby::PROMOTION_KIND_LEVEL;
+
 use super::promote::{Failure, Loss, attempt};
 use super::{PATH, explain_exclusions, fetch, names, node_id, services, watch};
-use crate::base::escape;
-use crate::cli::client::Client;
-use crate::cli::client::data::feature_level;
-use crate::cli::commands::binds;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::standby::Standby;
-use crate::model::engine::state::StandbyState;
-use crate::model::standby::PROMOTION_KIND_LEVEL;
+use crate::client::Client;
+use crate::client::data::feature_level;
+use crate::commands::binds;
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 /// How long the CLI waits for the first round in the new direction. The leader continues afterwards.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// The standbys of the data on `from` that are on `to`. `None` stands for any node. Current copies
 /// come first.
-pub(in crate::cli::commands) fn between(
+pub(in crate::commands) fn between(
     client: &Client,
     from: Option<&str>,
     to: Option<&str>,
@@ -46,7 +47,7 @@ pub(in crate::cli::commands) fn between(
 }
 
 /// Begins a switchover, unless one is in progress. Returns why the leader refuses it.
-pub(in crate::cli::commands) fn begin(
+pub(in crate::commands) fn begin(
     standby: &Standby,
     ctx: &mut Context,
 ) -> Result<Option<String>, CliError> {
@@ -65,7 +66,7 @@ pub(in crate::cli::commands) fn begin(
 }
 
 /// Waits for a switchover that has begun, and for its services.
-pub(in crate::cli::commands) fn wait(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
+pub(in crate::commands) fn wait(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     match attempt(standby, None, false, ctx)? {
         Some(failure) => Err(plain(refusal(standby, &failure))),
         None => finish(standby, true, ctx),

@@ -5,19 +5,20 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeSet;
+use skep_model::engine::node::Node;
+use skep_model::engine::upgrade::{NodeUpgrade, PATH};
+use skep_model::error_code::ErrorCode;
+use skep_model::node::NodeState;
+
 use super::release::{Release, ReleaseFile};
 use super::{POLL_INTERVAL, REJOIN_TIMEOUT, wait_until};
-use crate::base::collections::BTreeSet;
-use crate::cli::args::host::Upgrade;
-use crate::cli::attach::signals::ignore_hangup;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::node_warnings::labels;
-use crate::model::engine::node::Node;
-use crate::model::engine::upgrade::{NodeUpgrade, PATH};
-use crate::model::error_code::ErrorCode;
-use crate::model::node::NodeState;
+use crate::args::host::Upgrade;
+use crate::attach::signals::ignore_hangup;
+use crate::client::{Client, Payload, encode};
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::node_warnings::labels;
 
 /// How long the command waits for one node's installation and its rollback.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);

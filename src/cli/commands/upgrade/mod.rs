@@ -6,16 +6,17 @@ mod release;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use skep_model::engine::swarm::{Swarm, UnlockKey};
+use skep_model::engine::system::Info;
+use skep_model::engine::upgrade::{NodeUpgrade, PATH};
+
 use super::host::data_root;
-use crate::cli::args::host::Upgrade;
-use crate::cli::client::Client;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::hooks::{Hooks, UpgradeOptions};
-use crate::cli::input::prompt;
-use crate::model::engine::swarm::{Swarm, UnlockKey};
-use crate::model::engine::system::Info;
-use crate::model::engine::upgrade::{NodeUpgrade, PATH};
+use crate::args::host::Upgrade;
+use crate::client::Client;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::hooks::{Hooks, UpgradeOptions};
+use crate::input::prompt;
 
 /// How long a daemon may take to report its state.
 const STATUS_TIMEOUT_SECS: u64 = 10;

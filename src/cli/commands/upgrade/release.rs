@@ -5,12 +5,12 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
+use skep_base::collections::BTreeMap;
+use skep_model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, NodeUpgrade, PACKAGE_SUFFIX};
+use skep_model::image::digest::Digest;
 
-use crate::base::collections::BTreeMap;
-use crate::cli::error::{CliError, plain};
-use crate::cli::input::text_file;
-use crate::model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, NodeUpgrade, PACKAGE_SUFFIX};
-use crate::model::image::digest::Digest;
+use crate::error::{CliError, plain};
+use crate::input::text_file;
 
 /// A larger `SHA256SUMS` is refused.
 const SUMS_BYTES_MAX: u64 = 64 << 10;

@@ -6,19 +6,20 @@ use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal, Read, Write};
 use std::os::fd::AsFd;
 
+use skep_archive::{ArchiveError, copy_backup};
+use skep_base::units::human_size;
+use skep_model::engine::volume::EXPORT_SIZE_HEADER;
+use skep_model::volume::describe;
+
 pub(super) use self::node::wait_until_listed;
 use super::standby::normalize;
-use crate::archive::{ArchiveError, copy_backup};
-use crate::base::units::human_size;
-use crate::cli::args::volume::{Export, Import};
-use crate::cli::client::{Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, error_line, plain};
-use crate::cli::export_stream::ExportStream;
-use crate::cli::output::atomic_file::AtomicFile;
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::model::engine::volume::EXPORT_SIZE_HEADER;
-use crate::model::volume::describe;
+use crate::args::volume::{Export, Import};
+use crate::client::{Payload, encode};
+use crate::context::Context;
+use crate::error::{CliError, error_line, plain};
+use crate::export_stream::ExportStream;
+use crate::output::atomic_file::AtomicFile;
+use crate::output::progress_bar::ProgressBar;
 
 const BUFFER_BYTES: usize = 64 << 10;
 

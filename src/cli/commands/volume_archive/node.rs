@@ -3,15 +3,16 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::cli::client::{Client, encode};
-use crate::cli::error::{CliError, error_line, plain};
-use crate::model::engine::node::Node;
-use crate::model::engine::state::CopyNodeState;
-use crate::model::engine::system::Info;
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::error_code::ErrorCode;
-use crate::model::node::NodeState;
-use crate::model::volume::argument;
+use skep_model::engine::node::Node;
+use skep_model::engine::state::CopyNodeState;
+use skep_model::engine::system::Info;
+use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::error_code::ErrorCode;
+use skep_model::node::NodeState;
+use skep_model::volume::argument;
+
+use crate::client::{Client, encode};
+use crate::error::{CliError, error_line, plain};
 
 /// How long an import waits for the leader to list a new volume. It then prints a warning.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ pub(super) fn choose(
         return Ok(Target { client, hostname, rivals, node_id, can_list: false, problem });
     }
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
-    crate::cli::commands::binds::check_not_meant(volume, &listed)?;
+    crate::commands::binds::check_not_meant(volume, &listed)?;
     let mut copies = listed.volumes;
     copies.retain(|copy| copy.name == volume);
     // A path is on the node of the innermost claim around it.
@@ -150,7 +151,7 @@ impl Target {
     }
 }
 
-pub(in crate::cli::commands) fn wait_until_listed(
+pub(in crate::commands) fn wait_until_listed(
     manager: &Client,
     node_id: &str,
     volume: &str,

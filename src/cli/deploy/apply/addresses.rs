@@ -2,15 +2,16 @@
 
 use std::time::{Duration, Instant};
 
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::task::Task;
+
 use super::{failed_to, stop};
-use crate::cli::client::{Client, services};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::plan::addresses::{AddressPlan, Reattachment};
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::error::{CliError, ignore_not_found};
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::task::Task;
+use crate::client::{Client, services};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::plan::addresses::{AddressPlan, Reattachment};
+use crate::deploy::plan::services::ServicePlan;
+use crate::error::{CliError, ignore_not_found};
 
 /// How long the nodes may take to clean up stopped tasks. The deploy then continues, and the manager
 /// refuses a subnet in which a task still has an address.

@@ -2,13 +2,14 @@
 
 use std::io::Read;
 
-use crate::base::escape;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::error::{CliError, plain};
-use crate::cli::export_stream::ExportStream;
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::model::edits::Edits;
-use crate::model::engine::volume::{DataStatus, Fingerprint, MergeRequest, MergeResponse};
+use skep_base::escape;
+use skep_model::edits::Edits;
+use skep_model::engine::volume::{DataStatus, Fingerprint, MergeRequest, MergeResponse};
+
+use crate::client::{Client, Payload, encode};
+use crate::error::{CliError, plain};
+use crate::export_stream::ExportStream;
+use crate::output::progress_bar::ProgressBar;
 
 pub(crate) struct BindCopy<'a> {
     path: &'a str,

@@ -1,18 +1,19 @@
 //! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, or in plain lines.
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::context::{Context, columns};
-use crate::cli::deploy::options::{DeployOptions, Goal};
-use crate::cli::deploy::plan::Plan;
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::spec::row_name;
-use crate::cli::deploy::wait::progress::Progress;
-use crate::cli::error::CliError;
-use crate::cli::live_view::{self, Mark};
-use crate::cli::output::screen::Screen;
-use crate::cli::output::task_pull;
-use crate::cli::text::ellipsis;
-use crate::compose::stack::{Condition, Defaults};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::stack::{Condition, Defaults};
+
+use crate::context::{Context, columns};
+use crate::deploy::options::{DeployOptions, Goal};
+use crate::deploy::plan::Plan;
+use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::spec::row_name;
+use crate::deploy::wait::progress::Progress;
+use crate::error::CliError;
+use crate::live_view::{self, Mark};
+use crate::output::screen::Screen;
+use crate::output::task_pull;
+use crate::text::ellipsis;
 
 pub(super) struct Display<'a> {
     plan: &'a Plan,

@@ -2,20 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::escape;
+use skep_model::edits::Edits;
+use skep_model::engine::deploy::DeployPlan;
+use skep_model::engine::service::Service;
+use skep_model::local_data::DataLabels;
+
 use super::bind_copy::BindCopy;
 use super::failed_to;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::escape;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::plan::data;
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::error::{CliError, plain};
-use crate::model::edits::Edits;
-use crate::model::engine::deploy::DeployPlan;
-use crate::model::engine::service::Service;
-use crate::model::local_data::DataLabels;
+use crate::client::project::ProjectClient;
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::plan::data;
+use crate::deploy::plan::services::ServicePlan;
+use crate::error::{CliError, plain};
 
 pub(crate) fn copy(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError> {
     let binds = plan.copies.iter().chain(&plan.delivered);

@@ -3,16 +3,17 @@
 //! As in Compose, the command that starts or stops a container runs them. A crash, a reboot or a
 //! failover does not.
 
-use crate::cli::args::exec::Exec;
-use crate::cli::attach::exec;
-use crate::cli::client::query::Filters;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
-use crate::cli::json;
-use crate::cli::live_view;
-use crate::cli::tasks::ObservedTask;
-use crate::model::engine::exec::ExecCreate;
-use crate::model::engine::service::ServiceSpec;
+use skep_model::engine::exec::ExecCreate;
+use skep_model::engine::service::ServiceSpec;
+
+use crate::args::exec::Exec;
+use crate::attach::exec;
+use crate::client::query::Filters;
+use crate::context::Context;
+use crate::error::{CliError, plain};
+use crate::json;
+use crate::live_view;
+use crate::tasks::ObservedTask;
 
 /// Runs the hooks in `label` in each running task that is not among `earlier`.
 pub(crate) fn run(
@@ -23,7 +24,7 @@ pub(crate) fn run(
 ) -> Result<(), CliError> {
     let Some(text) = spec.labels.get(label) else { return Ok(()) };
     let filters = Filters::default().with("service", &spec.name).with("desired-state", "running");
-    let mut tasks = crate::cli::tasks::fetch(&ctx.client, &filters)?;
+    let mut tasks = crate::tasks::fetch(&ctx.client, &filters)?;
     tasks.retain(|task| task.verdict.has_process() && earlier.iter().all(|it| it.id != task.id));
     for task in tasks {
         for hook in json::decode::<Vec<ExecCreate>>(text)? {
@@ -46,6 +47,6 @@ pub(crate) fn run(
 
 /// A failure is only reported, because it must not keep the user from stopping the service.
 pub(crate) fn before_stop(ctx: &mut Context, spec: &ServiceSpec) -> Result<(), CliError> {
-    let result = run(ctx, spec, crate::model::compose_labels::PRE_STOP, &[]);
+    let result = run(ctx, spec, skep_model::compose_labels::PRE_STOP, &[]);
     result.or_else(|error| ctx.print_error(&format!("WARNING: {error}")))
 }

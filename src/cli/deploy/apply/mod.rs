@@ -12,6 +12,10 @@ mod standbys;
 pub(crate) mod stop;
 pub(crate) mod volumes;
 
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::Defaults;
+use skep_model::engine::Created;
+
 use self::rollout::{Observer, Rollout};
 use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
@@ -19,13 +23,10 @@ use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
-use crate::base::collections::BTreeMap;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::images::move_tags;
-use crate::cli::live_view::Mark;
-use crate::compose::stack::Defaults;
-use crate::model::engine::Created;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::images::move_tags;
+use crate::live_view::Mark;
 
 pub(super) fn apply(
     ctx: &mut Context,

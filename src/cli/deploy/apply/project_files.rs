@@ -2,18 +2,19 @@
 
 use std::path::Path;
 
-use crate::base::base64;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::load::{LoadOptions, is_shell_variable};
-use crate::cli::error::{CliError, plain};
-use crate::compose::load::STANDARD_INPUT;
-use crate::compose::project::{Files, Project};
-use crate::compose::translate::clean;
-use crate::model::engine::project::{
+use skep_base::base64;
+use skep_compose::load::STANDARD_INPUT;
+use skep_compose::project::{Files, Project};
+use skep_compose::translate::clean;
+use skep_model::engine::project::{
     FILES_BYTES_MAX, ProjectFile, ProjectFiles, ProjectFolder, ProjectState,
 };
-use crate::model::volume::argument;
+use skep_model::volume::argument;
+
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::deploy::load::{LoadOptions, is_shell_variable};
+use crate::error::{CliError, plain};
 
 pub(crate) fn path(project: &str) -> String {
     format!("/skep/project-files?name={}", encode(project))

@@ -1,16 +1,17 @@
 //! The steps of `compose up` around the replacement of a service's containers.
 
+use skep_model::engine::service::Service;
+use skep_model::engine::task::TaskSpec;
+use skep_model::verdict::Verdict;
+
 use super::stop::stop_containers;
-use crate::cli::client::services;
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::spec::image_of;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::CliError;
-use crate::cli::images::pull_pinned;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::TaskSpec;
-use crate::model::verdict::Verdict;
+use crate::client::services;
+use crate::context::{Context, Destination};
+use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::spec::image_of;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::CliError;
+use crate::images::pull_pinned;
 
 /// Stops the old containers with the user's timeout, once their nodes have the new image.
 pub(super) fn stop_old(

@@ -2,28 +2,29 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::{Condition, Defaults};
+use skep_model::compose_labels::POST_START;
+use skep_model::engine::service::Service;
+use skep_model::kind::ServiceKind;
+use skep_model::verdict::Verdict;
+
 use super::display::Display;
 use super::{failed_to, hooks, replacement};
-use crate::base::collections::BTreeMap;
-use crate::cli::client::query::Filters;
-use crate::cli::client::{encode, services};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::options::{DeployOptions, Goal};
-use crate::cli::deploy::plan::Plan;
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::spec::{image_of, key_of};
-use crate::cli::deploy::wait::progress::Progress;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::cli::message::command_line;
-use crate::cli::node_warnings;
-use crate::cli::tasks::{ObservedTask, describe, failed_task};
-use crate::compose::stack::{Condition, Defaults};
-use crate::model::compose_labels::POST_START;
-use crate::model::engine::service::Service;
-use crate::model::kind::ServiceKind;
-use crate::model::verdict::Verdict;
+use crate::client::query::Filters;
+use crate::client::{encode, services};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::options::{DeployOptions, Goal};
+use crate::deploy::plan::Plan;
+use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::spec::{image_of, key_of};
+use crate::deploy::wait::progress::Progress;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::{CliError, plain};
+use crate::message::command_line;
+use crate::node_warnings;
+use crate::tasks::{ObservedTask, describe, failed_task};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -4,27 +4,28 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::client::data::feature_level;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::standbys::{PATH, fetch};
-use crate::cli::context::Context;
-use crate::cli::deploy::plan::Plan;
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::deploy::spec::mounts;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::architecture;
-use crate::cli::output::standby::{
+use skep_compose::stack::Standby;
+use skep_model::engine::node::Node;
+use skep_model::engine::project::{ProjectChange, ProjectState};
+use skep_model::engine::standby as json;
+use skep_model::engine::state::StandbyState;
+use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::local_data::path_volume_name;
+use skep_model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
+
+use crate::client::data::feature_level;
+use crate::client::project::ProjectClient;
+use crate::client::standbys::{PATH, fetch};
+use crate::context::Context;
+use crate::deploy::plan::Plan;
+use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::spec::mounts;
+use crate::error::{CliError, plain};
+use crate::output::architecture;
+use crate::output::standby::{
     explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
     warn_if_worker,
 };
-use crate::compose::stack::Standby;
-use crate::model::engine::node::Node;
-use crate::model::engine::project::{ProjectChange, ProjectState};
-use crate::model::engine::standby as json;
-use crate::model::engine::state::StandbyState;
-use crate::model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use crate::model::local_data::path_volume_name;
-use crate::model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
 
 /// How long a deploy waits for the scheduler to claim the data.
 const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -1,15 +1,16 @@
 //! Stops or removes services, each after its dependents.
 
+use skep_model::engine::service::Service;
+
 use super::hooks;
-use crate::cli::client::{Client, Payload, services};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::removal::Removal;
-use crate::cli::deploy::spec::{dependencies, row_name};
-use crate::cli::deploy::wait::wait_until_stopped;
-use crate::cli::error::CliError;
-use crate::cli::live_view::Mark;
-use crate::model::engine::service::Service;
+use crate::client::{Client, Payload, services};
+use crate::context::Context;
+use crate::deploy::cluster;
+use crate::deploy::removal::Removal;
+use crate::deploy::spec::{dependencies, row_name};
+use crate::deploy::wait::wait_until_stopped;
+use crate::error::CliError;
+use crate::live_view::Mark;
 
 /// The services, and the containers of each, that a timeout stops at once. The others wait.
 const CONCURRENT_STOPS_MAX: usize = 8;

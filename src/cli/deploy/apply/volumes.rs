@@ -8,16 +8,17 @@
 
 use std::time::{Duration, Instant};
 
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::{SLOT, is_unnamed, mounts, stack_of};
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
-use crate::model::local_data::{parse_volume_name, path_volume_name};
-use crate::model::node::NodeState;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
+use skep_model::local_data::{parse_volume_name, path_volume_name};
+use skep_model::node::NodeState;
+
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::{SLOT, is_unnamed, mounts, stack_of};
+use crate::error::{CliError, plain};
 
 /// How long to wait for a node to delete the stopped containers, and then to report the removals.
 const TIMEOUT: Duration = Duration::from_secs(15);

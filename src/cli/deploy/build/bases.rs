@@ -2,10 +2,11 @@
 //!
 //! A builder holds one platform under an image's name, and may use it for any other platform.
 
+use skep_compose::stack::{Build, Service, Stack};
+use skep_model::image::platform::Platform;
+
 use super::cache_keys::read_dockerfile;
 use super::{dependencies_first, tag};
-use crate::compose::stack::{Build, Service, Stack};
-use crate::model::image::platform::Platform;
 
 pub(super) struct Base<'a> {
     pub(super) image: String,

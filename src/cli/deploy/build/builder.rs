@@ -4,11 +4,12 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use skep_compose::stack::Build;
+use skep_model::image::platform::Platform;
+
 use super::cache_keys;
 use super::layout::{Exported, file_error};
-use crate::cli::error::{CliError, plain};
-use crate::compose::stack::Build;
-use crate::model::image::platform::Platform;
+use crate::error::{CliError, plain};
 
 /// The variable that chooses the builder.
 const VARIABLE: &str = "SKEP_BUILDER";

@@ -7,9 +7,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skep_compose::stack::Build;
 use twox_hash::XxHash3_64;
-
-use crate::compose::stack::Build;
 
 /// A Dockerfile with the extra instructions, and the flags that pass their arguments.
 #[derive(Debug, Default, PartialEq, Eq)]

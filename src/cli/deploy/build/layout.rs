@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
+use skep_archive::{Kind, Packer, TarStream};
+use skep_base::collections::BTreeMap;
+use skep_base::time::Wall;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
 
-use crate::archive::{Kind, Packer, TarStream};
-use crate::base::collections::BTreeMap;
-use crate::base::time::Wall;
-use crate::cli::error::{CliError, plain};
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
+use crate::error::{CliError, plain};
 
 /// The start of the OCI media types.
 const OCI: &str = "application/vnd.oci.image";

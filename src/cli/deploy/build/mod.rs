@@ -15,25 +15,26 @@ mod builder;
 mod cache_keys;
 mod layout;
 
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::{Build, ResolveImage, Service, Stack};
+use skep_model::engine::image::ImageInspect;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{ServiceCheck, ServiceSpec};
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::Reference;
+
 use self::bases::Base;
 use self::builder::Builder;
 use self::layout::Layout;
 use super::options::{BuildPolicy, DeployOptions};
 use super::spec::{container, image_of};
-use crate::base::collections::BTreeMap;
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age::{now_micros, parse_micros};
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::output::pull_progress;
-use crate::compose::stack::{Build, ResolveImage, Service, Stack};
-use crate::model::engine::image::ImageInspect;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{ServiceCheck, ServiceSpec};
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::Reference;
+use crate::client::{Client, Payload, encode};
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::error::{CliError, plain};
+use crate::output::age::{now_micros, parse_micros};
+use crate::output::progress_bar::ProgressBar;
+use crate::output::pull_progress;
 
 /// The image label with the builder's ID for each platform.
 const LABEL_BUILD: &str = "skep.build";

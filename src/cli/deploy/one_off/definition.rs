@@ -1,23 +1,24 @@
 //! Defines the service of a single container.
 
 use serde_json::{Value, json};
+use skep_compose::load::STANDARD_INPUT;
+use skep_compose::stack::{Service, Stack};
+use skep_model::compose_labels::{DEPENDS_ON, POST_START, PRE_STOP};
+use skep_model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
+use skep_model::engine::task::Task;
+use skep_model::host_path::may_hold_data;
+use skep_model::kind::{ServiceKind, StartMode};
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::service::CONSOLE_SIZE_LEVEL;
+use skep_model::volume::LABEL_PINNED;
 
-use crate::cli::attach::exec::terminal_size;
-use crate::cli::client::Client;
-use crate::cli::client::data::feature_level;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::select::load_stack;
-use crate::cli::deploy::spec::{SLOT, container, is_unnamed};
-use crate::cli::error::CliError;
-use crate::compose::load::STANDARD_INPUT;
-use crate::compose::stack::{LABEL_NAMESPACE, Service, Stack};
-use crate::model::compose_labels::{DEPENDS_ON, POST_START, PRE_STOP};
-use crate::model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
-use crate::model::engine::task::Task;
-use crate::model::host_path::may_hold_data;
-use crate::model::kind::{ServiceKind, StartMode};
-use crate::model::service::CONSOLE_SIZE_LEVEL;
-use crate::model::volume::LABEL_PINNED;
+use crate::attach::exec::terminal_size;
+use crate::client::Client;
+use crate::client::data::feature_level;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::select::load_stack;
+use crate::deploy::spec::{SLOT, container, is_unnamed};
+use crate::error::CliError;
 
 /// The service's name in a document that was made from flags.
 pub(crate) const KEY: &str = "container";

@@ -2,28 +2,28 @@
 
 pub(crate) mod definition;
 
-use super::plan::names;
 use std::time::{Duration, Instant};
 
 use nix::libc::EIO;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::service::Service;
+use skep_model::engine::state::RunState;
+use skep_model::engine::task::{LocalTasks, Task};
+use skep_model::error_code::ErrorCode;
+use skep_model::image::reference::strip_digest;
 
 use super::apply::stop::stop_containers;
 use super::cluster;
+use super::plan::names;
 use super::removal::Removal;
 use super::spec::{image_of, stack_of};
 use super::wait::wait_until_stopped;
-use crate::cli::args::container::Attach;
-use crate::cli::attach::{self, Hangup, signals};
-use crate::cli::client::container_path;
-use crate::cli::context::{Context, Destination};
-use crate::cli::error::{CliError, ignore_not_found, plain, report};
-use crate::cli::tasks::{LOCAL_PATH, describe};
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::service::Service;
-use crate::model::engine::state::RunState;
-use crate::model::engine::task::{LocalTasks, Task};
-use crate::model::error_code::ErrorCode;
-use crate::model::image::reference::strip_digest;
+use crate::args::container::Attach;
+use crate::attach::{self, Hangup, signals};
+use crate::client::container_path;
+use crate::context::{Context, Destination};
+use crate::error::{CliError, ignore_not_found, plain, report};
+use crate::tasks::{LOCAL_PATH, describe};
 
 /// The interval of the checks for a start is a tenth of the time waited, within these limits.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);

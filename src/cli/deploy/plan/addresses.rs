@@ -3,18 +3,19 @@
 //! The services in the way are stopped, detached and attached again. None is removed, so each keeps
 //! its data, its node and its standbys. The rollout then starts them.
 
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::service::{LABEL_DETACHED, LABEL_RESERVED_ADDRESSES};
+use skep_model::task::TaskState;
+
 use super::networks::has_host;
 use super::services::ServicePlan;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::removal::Removal;
-use crate::cli::deploy::spec::{self, stack_of};
-use crate::cli::deploy::wait::is_idle;
-use crate::cli::tasks::ObservedTask;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::service::{LABEL_DETACHED, LABEL_RESERVED_ADDRESSES};
-use crate::model::task::TaskState;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::removal::Removal;
+use crate::deploy::spec::{self, stack_of};
+use crate::deploy::wait::is_idle;
+use crate::tasks::ObservedTask;
 
 /// What a deploy does to free subnets and addresses.
 #[derive(Default)]

@@ -1,18 +1,19 @@
 //! Asks the manager what a deploy has to do about local data, and adds its response to the specs.
 
-use super::services::ServicePlan;
-use crate::cli::client::Client;
-use crate::cli::deploy::spec::mounts;
-use crate::cli::error::CliError;
-use crate::cli::message::with_own_names;
-use crate::compose::diagnostic::Diagnostics;
-use crate::model::engine::Labels;
-use crate::model::engine::deploy::{
+use skep_compose::diagnostic::Diagnostics;
+use skep_model::engine::Labels;
+use skep_model::engine::deploy::{
     DeployContext, DeployPlan, DeployRequest, DeployedService, MountContext, ServiceDataPlan,
 };
-use crate::model::engine::service::ServiceSpec;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{DataLabels, LABEL_PINNED_NODE};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{DataLabels, LABEL_PINNED_NODE};
+
+use super::services::ServicePlan;
+use crate::client::Client;
+use crate::deploy::spec::mounts;
+use crate::error::CliError;
+use crate::message::with_own_names;
 
 pub(crate) fn fetch(
     client: &Client,

@@ -6,20 +6,21 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
-use crate::base::collections::BTreeMap;
-use crate::cli::client::{Client, encode};
-use crate::cli::context::Context;
-use crate::cli::deploy::options::DeployOptions;
-use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{self, Lookup};
-use crate::cli::output::age::now_micros;
-use crate::compose::stack::{Defaults, ResolveImage, Service as Wanted};
-use crate::model::engine::image::{ImageInspect, ImageVariants};
-use crate::model::engine::service::{ServiceCheck, ServiceSpec};
-use crate::model::engine::task::TaskSpec;
-use crate::model::image::reference::strip_digest;
-use crate::model::project_record::LABEL_RESTORED;
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::{Defaults, ResolveImage, Service as Wanted};
+use skep_model::engine::image::{ImageInspect, ImageVariants};
+use skep_model::engine::service::{ServiceCheck, ServiceSpec};
+use skep_model::engine::task::TaskSpec;
+use skep_model::image::reference::strip_digest;
+use skep_model::project_record::LABEL_RESTORED;
+
+use crate::client::{Client, encode};
+use crate::context::Context;
+use crate::deploy::options::DeployOptions;
+use crate::deploy::spec::{container, image_of};
+use crate::error::{CliError, plain};
+use crate::images::{self, Lookup};
+use crate::output::age::now_micros;
 
 /// Has the daemon check a spec. The second argument is the query of that request.
 pub(crate) type Check<'a> = &'a dyn Fn(&ServiceSpec, &str) -> Result<ServiceCheck, CliError>;

@@ -15,6 +15,20 @@ mod socket;
 pub(crate) mod update_state;
 pub(crate) mod variants;
 
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{Defaults, Stack};
+use skep_model::compose_labels;
+use skep_model::engine::deploy::{DeployContext, DeployPlan};
+use skep_model::engine::network::NetworkCreate;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::image::reference::{Reference, strip_digest};
+use skep_model::kind::ServiceKind;
+use skep_model::project_record::LEVEL as PROJECT_LEVEL;
+use skep_model::service::sharing::SERVICE_PREFIX;
+use skep_model::verdict::Verdict;
+
 use self::addresses::{AddressPlan, AddressPlanner};
 use self::images::Images;
 use self::payloads::PayloadPlan;
@@ -25,22 +39,9 @@ use super::options::DeployOptions;
 use super::removal::Removal;
 use super::spec::{image_of, network_mode, stack_of};
 use super::wait::snapshot::Snapshot;
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::error::CliError;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{Defaults, Stack};
-use crate::model::compose_labels;
-use crate::model::engine::deploy::{DeployContext, DeployPlan};
-use crate::model::engine::network::NetworkCreate;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::image::reference::{Reference, strip_digest};
-use crate::model::kind::ServiceKind;
-use crate::model::project_record::LEVEL as PROJECT_LEVEL;
-use crate::model::service::sharing::SERVICE_PREFIX;
-use crate::model::verdict::Verdict;
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::error::CliError;
 
 /// The changes of one deploy, in the order in which they are applied.
 #[derive(Default)]

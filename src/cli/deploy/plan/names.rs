@@ -1,12 +1,13 @@
 //! Keeps the names of containers unique in the cluster. Commands and scripts find them by name.
 
+use skep_compose::diagnostic::Diagnostics;
+use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::kind::ServiceKind;
+
 use super::services::ServicePlan;
-use crate::cli::deploy::removal::Removal;
-use crate::cli::deploy::spec::{key_of, stack_of};
-use crate::compose::diagnostic::Diagnostics;
-use crate::model::compose_labels::CONTAINER_NAME;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::kind::ServiceKind;
+use crate::deploy::removal::Removal;
+use crate::deploy::spec::{key_of, stack_of};
 
 /// The name that the service gives its first container, unless skep generates it.
 fn of(spec: &ServiceSpec) -> Option<String> {

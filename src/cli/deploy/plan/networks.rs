@@ -1,17 +1,18 @@
 //! Compares a stack's networks with those of the cluster.
 
-use crate::cli::client::Client;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::options::DeployOptions;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::{CliError, plain};
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{Defaults, Network, Stack};
-use crate::model::compose_labels::{NETWORK, PROJECT};
-use crate::model::engine::Labels;
-use crate::model::engine::deploy::{DeployPlan, DeployRequest};
-use crate::model::engine::network::{Ipam, NetworkCreate, NetworkResource};
-use crate::model::network::Subnet;
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{Defaults, Network, Stack};
+use skep_model::compose_labels::{NETWORK, PROJECT};
+use skep_model::engine::Labels;
+use skep_model::engine::deploy::{DeployPlan, DeployRequest};
+use skep_model::engine::network::{Ipam, NetworkCreate, NetworkResource};
+use skep_model::network::Subnet;
+
+use crate::client::Client;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::options::DeployOptions;
+use crate::deploy::spec::stack_of;
+use crate::error::{CliError, plain};
 
 #[derive(Default)]
 pub(crate) struct NetworkPlan<'a> {

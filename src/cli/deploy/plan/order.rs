@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::diagnostic::Diagnostics;
+use skep_model::container::LEVEL;
+use skep_model::engine::service::{PortConfig, Service};
+use skep_model::service::sharing::SERVICE_PREFIX;
+
 use super::services::ServicePlan;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::Client;
-use crate::cli::deploy::wait::is_idle;
-use crate::cli::error::CliError;
-use crate::cli::tasks;
-use crate::compose::diagnostic::Diagnostics;
-use crate::model::container::LEVEL;
-use crate::model::engine::service::{PortConfig, Service};
-use crate::model::service::sharing::SERVICE_PREFIX;
+use crate::client::Client;
+use crate::deploy::wait::is_idle;
+use crate::error::CliError;
+use crate::tasks;
 
 /// Leaves out the services whose ports are free, because they are stopped or exited.
 pub(crate) fn port_holders<'a>(
@@ -129,8 +130,9 @@ pub(crate) fn sort(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::engine::service::EndpointSpec;
+
     use super::*;
-    use crate::model::engine::service::EndpointSpec;
 
     /// `NAME=NUMBER[,ADDRESS]`
     fn service(text: &str) -> Service {

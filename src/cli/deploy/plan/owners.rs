@@ -3,19 +3,20 @@
 //! The member joins the container's service as with `service:NAME`. The member's deploy makes that
 //! owner shareable, and the deploys of the owner's project keep it so.
 
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
+use skep_compose::translate::share_network;
+use skep_model::engine::container::ContainerInspect;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::stream::DETAIL_SERVICE;
+use skep_model::kind::StartMode;
+use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
+
 use super::services::ServicePlan;
-use crate::cli::client::{Client, container_path};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::options::DeployOptions;
-use crate::cli::deploy::spec::{container, network_mode, stack_of};
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
-use crate::compose::translate::share_network;
-use crate::model::engine::container::ContainerInspect;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::stream::DETAIL_SERVICE;
-use crate::model::kind::StartMode;
-use crate::model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
+use crate::client::{Client, container_path};
+use crate::deploy::cluster::Cluster;
+use crate::deploy::options::DeployOptions;
+use crate::deploy::spec::{container, network_mode, stack_of};
 
 /// The service label of an owner that another project has joined. The owner stays shareable without
 /// members, so that it does not restart for each `run --rm`.

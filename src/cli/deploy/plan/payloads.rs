@@ -7,17 +7,18 @@
 //! A version is removed once not even a rollback needs it. Content from a Compose file may be
 //! empty.
 
-use crate::base::base64;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::Client;
-use crate::cli::deploy::removal::Removal;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::CliError;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::Payload as Wanted;
-use crate::model::engine::Driver;
-use crate::model::engine::payload::{Payload, PayloadComparison, PayloadSpec};
-use crate::model::payload::NAME_CHARS_MAX;
+use skep_base::base64;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::Payload as Wanted;
+use skep_model::engine::Driver;
+use skep_model::engine::payload::{Payload, PayloadComparison, PayloadSpec};
+use skep_model::payload::NAME_CHARS_MAX;
+
+use crate::client::Client;
+use crate::deploy::removal::Removal;
+use crate::deploy::spec::stack_of;
+use crate::error::CliError;
 
 /// The label of a later version that holds the name of the first.
 const LABEL_VERSION_OF: &str = "skep.stack.version-of";

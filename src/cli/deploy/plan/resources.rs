@@ -2,18 +2,19 @@
 
 use std::net::{IpAddr, UdpSocket};
 
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{Stack, Standby};
+use skep_model::engine::swarm::Swarm;
+use skep_model::engine::volume::{Volume, VolumeCreate};
+use skep_model::kind::ServiceKind;
+use skep_model::standby::LEVEL;
+
 use super::services::ServicePlan;
-use crate::cli::client::{Client, encode};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::mounts;
-use crate::cli::error::CliError;
-use crate::cli::images::NODE_TIMEOUT_SECS;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{Stack, Standby};
-use crate::model::engine::swarm::Swarm;
-use crate::model::engine::volume::{Volume, VolumeCreate};
-use crate::model::kind::ServiceKind;
-use crate::model::standby::LEVEL;
+use crate::client::{Client, encode};
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::mounts;
+use crate::error::CliError;
+use crate::images::NODE_TIMEOUT_SECS;
 
 /// Over ssh, a relative bind names a file of the client. The node would mount an empty directory.
 pub(crate) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics) {

@@ -1,14 +1,15 @@
 //! Restarts services for reasons other than their own spec: they are down, the user asks for it, or a
 //! dependency with `restart: true` has changed.
 
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::Defaults;
+use skep_model::compose_labels::{POST_START, mark_recreated};
+use skep_model::service::UpdateState;
+
 use super::services::ServicePlan;
-use crate::base::collections::BTreeMap;
-use crate::cli::deploy::options::DeployOptions;
-use crate::cli::deploy::spec::container;
-use crate::cli::deploy::wait::snapshot::{Outage, Snapshot};
-use crate::compose::stack::Defaults;
-use crate::model::compose_labels::{POST_START, mark_recreated};
-use crate::model::service::UpdateState;
+use crate::deploy::options::DeployOptions;
+use crate::deploy::spec::container;
+use crate::deploy::wait::snapshot::{Outage, Snapshot};
 
 /// The service label with a checksum of the dependencies that have `restart: true`. It makes the
 /// restart due until the service is written, even if the deploy is interrupted.

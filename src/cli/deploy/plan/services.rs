@@ -5,26 +5,26 @@
 //! needs a `service rm` first.
 
 use serde_json::Value;
+use skep_base::collections::BTreeSet;
+use skep_compose::diagnostic::Diagnostics;
+use skep_compose::stack::{Dependency, Service as Wanted};
+use skep_model::compose_labels::RECREATED;
+use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use skep_model::error_code::ErrorCode;
+use skep_model::network::PREDEFINED;
 
 use super::images::Images;
 use super::payloads::PayloadPlan;
 use super::update_state;
-use crate::base::collections::BTreeSet;
-use crate::cli::client::Client;
-use crate::cli::client::data::check_feature_level;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::{container, image_of, mounts, stack_of};
-use crate::cli::error::{CliError, report, without_wrapping};
-use crate::cli::images::move_own_tag;
-use crate::compose::diagnostic::Diagnostics;
-use crate::compose::stack::{Dependency, Service as Wanted};
-use crate::model::compose_labels::RECREATED;
-use crate::model::engine::container_spec::ContainerSpec;
-use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
-use crate::model::error_code::ErrorCode;
-use crate::model::network::PREDEFINED;
+use crate::client::Client;
+use crate::client::data::check_feature_level;
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::{container, image_of, mounts, stack_of};
+use crate::error::{CliError, report, without_wrapping};
+use crate::images::move_own_tag;
 
 /// What a deploy does with one service.
 #[derive(Clone, Default)]

@@ -1,13 +1,14 @@
 //! Places the services that see all nodes through a mounted API socket. Only managers serve that view.
 
+use skep_base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
+use skep_compose::diagnostic::Diagnostics;
+use skep_model::engine::deploy::DeployPlan;
+use skep_model::engine::service::ServiceSpec;
+
 use super::services::ServicePlan;
-use crate::base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::mounts;
-use crate::cli::error::CliError;
-use crate::compose::diagnostic::Diagnostics;
-use crate::model::engine::deploy::DeployPlan;
-use crate::model::engine::service::ServiceSpec;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::mounts;
+use crate::error::CliError;
 
 const ON_MANAGER: &str = "node.role==manager";
 

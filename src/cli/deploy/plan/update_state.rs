@@ -1,19 +1,20 @@
 //! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
 
+use skep_compose::stack::{ResolveImage, Service as Wanted};
+use skep_model::engine::project::RESTORED_SHARED_TAG;
+use skep_model::engine::service::{ServiceCheck, ServiceSpec};
+use skep_model::image::reference::Reference;
+use skep_model::project_record::LABEL_RESTORED;
+use skep_model::update_labels::UpdateLabels;
+
 use super::images::Check;
 use super::images::is_older;
 use super::variants::{self, Manifests, has_same_name};
-use crate::cli::client::Client;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::{image_of, key_of, stack_of};
-use crate::cli::error::CliError;
-use crate::cli::images::copy_pin;
-use crate::compose::stack::{ResolveImage, Service as Wanted};
-use crate::model::engine::project::RESTORED_SHARED_TAG;
-use crate::model::engine::service::{ServiceCheck, ServiceSpec};
-use crate::model::image::reference::Reference;
-use crate::model::project_record::LABEL_RESTORED;
-use crate::model::update_labels::UpdateLabels;
+use crate::client::Client;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::{image_of, key_of, stack_of};
+use crate::error::CliError;
+use crate::images::copy_pin;
 
 /// The deployed and the removed services of the project of `spec`, without one-off tasks.
 fn project<'a>(spec: &ServiceSpec, cluster: &'a Cluster) -> Vec<&'a ServiceSpec> {

@@ -2,23 +2,24 @@
 //!
 //! Nothing is checked for an image that neither the manager nor the registry can describe.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::client::{Client, encode};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::error::CliError;
-use crate::cli::images::copy_pin;
-use crate::cli::tasks::ObservedTask;
-use crate::compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
-use crate::model::engine::image::ImageVariants;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::task::Platform as PlacementPlatform;
-use crate::model::image::digest::Digest;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::{Reference, strip_digest};
-use crate::model::image::variant::{ImageVariant, Need, select};
-use crate::model::local_data::LABEL_IMAGE;
+use skep_base::collections::BTreeSet;
+use skep_compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
+use skep_model::engine::image::ImageVariants;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::task::Platform as PlacementPlatform;
+use skep_model::image::digest::Digest;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::{Reference, strip_digest};
+use skep_model::image::variant::{ImageVariant, Need, select};
+use skep_model::local_data::LABEL_IMAGE;
+
+use crate::client::{Client, encode};
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::{container, image_of};
+use crate::error::CliError;
+use crate::images::copy_pin;
+use crate::tasks::ObservedTask;
 
 /// The manifests that a service's nodes run. Empty if they are not known.
 pub(crate) type Manifests = BTreeSet<Digest>;

@@ -7,15 +7,16 @@ pub(crate) mod snapshot;
 
 use std::time::Duration;
 
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::Task;
+use skep_model::node::NodeState;
+use skep_model::task::TaskState;
+
 use super::cluster;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::cli::tasks::ObservedTask;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::Task;
-use crate::model::node::NodeState;
-use crate::model::task::TaskState;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::tasks::ObservedTask;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

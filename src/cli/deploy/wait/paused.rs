@@ -1,15 +1,16 @@
 //! Finds paused containers, whose tasks count as running for the managers.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::client::Client;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::name_of;
-use crate::cli::error::{CliError, plain};
-use crate::model::engine::container::ContainerSummary;
-use crate::model::engine::service::Service;
-use crate::model::engine::state::RunState;
-use crate::model::engine::stream::DETAIL_SERVICE;
-use crate::model::volume::argument;
+use skep_base::collections::BTreeSet;
+use skep_model::engine::container::ContainerSummary;
+use skep_model::engine::service::Service;
+use skep_model::engine::state::RunState;
+use skep_model::engine::stream::DETAIL_SERVICE;
+use skep_model::volume::argument;
+
+use crate::client::Client;
+use crate::deploy::cluster;
+use crate::deploy::deployed::name_of;
+use crate::error::{CliError, plain};
 
 /// Fails if the user has paused a container of the services with these full names.
 pub(crate) fn check_none(client: &Client, stack: &str, names: &[String]) -> Result<(), CliError> {

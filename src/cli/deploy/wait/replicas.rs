@@ -1,9 +1,10 @@
 //! Shows each slot of a service as the one container that Docker Compose would have.
 
-use crate::cli::tasks::{ObservedTask, by_slot};
-use crate::model::engine::service::Service;
-use crate::model::engine::state::RunState;
-use crate::model::task::TaskState;
+use skep_model::engine::service::Service;
+use skep_model::engine::state::RunState;
+use skep_model::task::TaskState;
+
+use crate::tasks::{ObservedTask, by_slot};
 
 /// One slot.
 pub(crate) struct Replica<'a> {

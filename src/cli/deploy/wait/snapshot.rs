@@ -2,19 +2,20 @@
 
 use std::time::{Duration, Instant};
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::node::Node;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::{LocalTasks, Task};
+use skep_model::node::NodeState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
 use super::POLL_INTERVAL;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::deploy::cluster;
-use crate::cli::error::CliError;
-use crate::cli::tasks::{self, ObservedTask, by_slot};
-use crate::model::engine::node::Node;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::{LocalTasks, Task};
-use crate::model::node::NodeState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::client::Client;
+use crate::client::query::Filters;
+use crate::deploy::cluster;
+use crate::error::CliError;
+use crate::tasks::{self, ObservedTask, by_slot};
 
 /// A service with a longer restart delay than this default runs periodically, so it may exit.
 const RESTART_DELAY_NANOS: i64 = 5_000_000_000;

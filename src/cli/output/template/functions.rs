@@ -10,11 +10,11 @@ use super::types::{TypedValue, zero_value};
 const COLUMNS_MAX: usize = 1_000;
 
 /// Whether the function leaves a table's column heading unchanged.
-pub(in crate::cli) fn keeps_headings(name: &str) -> bool {
+pub(crate) fn keeps_headings(name: &str) -> bool {
     ["json", "join", "split", "lower", "upper", "title", "truncate", "slice"].contains(&name)
 }
 
-pub(in crate::cli) fn call(name: &str, values: &[TypedValue]) -> Result<TypedValue, String> {
+pub(crate) fn call(name: &str, values: &[TypedValue]) -> Result<TypedValue, String> {
     let text = |text: String| Ok(TypedValue::from(Value::from(text)));
     let boolean = |boolean: bool| Ok(TypedValue::from(Value::from(boolean)));
     match (name, values) {
@@ -154,7 +154,7 @@ fn padded(text: &str, width: &str, is_number: bool) -> String {
 }
 
 /// Evaluates `.Label "x"`: the label's value in a row, or the last part of its name in the heading.
-pub(in crate::cli) fn label(labels: &Value, name: &str) -> Value {
+pub(crate) fn label(labels: &Value, name: &str) -> Value {
     match labels {
         Value::Object(labels) => labels.get(name).cloned().unwrap_or_else(|| "".into()),
         _ => name.rsplit('.').next().unwrap_or(name).replace(['-', '_'], " ").into(),
@@ -223,8 +223,9 @@ fn title(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     /// Calls a function and returns its printed result or its error.
     fn call_to_string(name: &str, values: Value) -> String {

@@ -15,14 +15,14 @@ use serde_json::Value;
 
 use self::run::Scope;
 use self::types::{HEADING, ROW, TypedValue};
-use crate::cli::error::CliError;
+use crate::error::CliError;
 
 /// A parsed template.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Template(Vec<Node>);
+pub struct Template(Vec<Node>);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum TemplateError {
+pub enum TemplateError {
     /// Invalid syntax.
     #[error("template parsing error: template: :1: {0}")]
     Parse(String),
@@ -44,7 +44,7 @@ impl From<TemplateError> for CliError {
 const NESTING_MAX: usize = 32;
 
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Node {
+pub enum Node {
     Text(String),
     Print(Pipe),
     If(Pipe, Vec<Node>, Vec<Node>),
@@ -54,7 +54,7 @@ pub(crate) enum Node {
 
 /// Calls joined by `|`: the result of each is the last argument of the next.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Pipe {
+pub struct Pipe {
     pub(crate) text: String,
     pub(crate) bindings: Bindings,
     pub(crate) calls: Vec<Vec<Term>>,
@@ -80,7 +80,7 @@ pub(crate) enum Term {
 }
 
 impl Template {
-    pub(crate) fn parse(text: &str) -> Result<Self, TemplateError> {
+    pub fn parse(text: &str) -> Result<Self, TemplateError> {
         let mut parts = tokenize(text)?.into_iter();
         let (nodes, end) = parse_block(&mut parts, 0)?;
         match end {
@@ -91,11 +91,7 @@ impl Template {
 
     /// Evaluates the template. `kind` names the value's type in `types`. For an unknown
     /// type, a missing field prints Go's `<no value>`.
-    pub(crate) fn execute(
-        &self,
-        value: Value,
-        kind: &'static str,
-    ) -> Result<String, TemplateError> {
+    pub fn execute(&self, value: Value, kind: &'static str) -> Result<String, TemplateError> {
         self.execute_for(io::stdout().is_terminal(), value, kind)
     }
 
@@ -337,8 +333,9 @@ const FUNCTIONS: [&str; 23] = [
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn render(text: &str) -> String {
         let value = json!({

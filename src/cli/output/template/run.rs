@@ -1,12 +1,13 @@
 //! Evaluates a parsed `--format` template.
 
+use skep_base::escape;
+
 use super::functions::{call, keeps_headings, label};
 use super::types::{HEADING, ROW, TypedValue};
 use super::{Node, Pipe, TemplateError, Term};
-use crate::base::escape;
 
 /// The evaluation state.
-pub(in crate::cli) struct Scope {
+pub(crate) struct Scope {
     /// Variables in order of declaration. The first is `$`, the root value.
     variables: Vec<(String, TypedValue)>,
     is_heading: bool,
@@ -15,14 +16,14 @@ pub(in crate::cli) struct Scope {
 }
 
 impl Scope {
-    pub(in crate::cli) fn new(root: &TypedValue, escape_controls: bool) -> Self {
+    pub(crate) fn new(root: &TypedValue, escape_controls: bool) -> Self {
         let variables = vec![("$".to_owned(), root.clone())];
         Self { variables, is_heading: root.kind == HEADING, escape_controls }
     }
 
     /// Evaluates a block with `.` bound to `dot`. Variables declared in it go out of scope at its
     /// end.
-    pub(in crate::cli) fn run(
+    pub(crate) fn run(
         &mut self,
         nodes: &[Node],
         dot: &TypedValue,

@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use crate::model::engine::reflect::{Field, Fields, Reflect, Shape};
-use crate::model::engine::{event, image, network, node, payload, service, system, volume};
+use skep_model::engine::reflect::{Field, Fields, Reflect, Shape};
+use skep_model::engine::{event, image, network, node, payload, service, system, volume};
 
 /// The fields that only Docker's Go structs have, or that have another type there. A field without
 /// a colon is a string, and one with an empty type is plain JSON. `@` marks an embedded struct,

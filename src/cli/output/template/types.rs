@@ -2,25 +2,25 @@
 //! alone omits empty fields and cannot distinguish a time from a string or a map from a struct.
 
 use serde_json::{Map, Value};
+use skep_base::base64;
+use skep_base::duration::format_duration;
 
 use super::schema::field_type;
-use crate::base::base64;
-use crate::base::duration::format_duration;
 
 /// The type name of a table row.
-pub(in crate::cli) const ROW: &str = "Line";
+pub(crate) const ROW: &str = "Line";
 
 /// The type name of a table heading.
-pub(in crate::cli) const HEADING: &str = "Heading";
+pub(crate) const HEADING: &str = "Heading";
 
 /// A JSON value with its Go type.
 #[derive(Clone, Debug, Default)]
-pub(in crate::cli) struct TypedValue {
-    pub(in crate::cli) value: Value,
+pub(crate) struct TypedValue {
+    pub(crate) value: Value,
     /// `text`, `number`, `truth` (bool), `time`, `span` (duration), `bytes` or a struct name,
     /// prefixed with `*` for a pointer, `[]` for a slice or `{}` for a map. Empty if the type is
     /// unknown.
-    pub(in crate::cli) kind: &'static str,
+    pub(crate) kind: &'static str,
 }
 
 impl From<Value> for TypedValue {
@@ -32,7 +32,7 @@ impl From<Value> for TypedValue {
 impl TypedValue {
     /// Looks up a struct field or map entry. Returns `None` if it is missing from a map or from a
     /// value of unknown type.
-    pub(in crate::cli) fn field(&self, name: &str) -> Result<Option<Self>, String> {
+    pub(crate) fn field(&self, name: &str) -> Result<Option<Self>, String> {
         if self.value.is_null() && self.kind.starts_with('*') {
             return Err(format!("nil pointer evaluating {}.{name}", self.kind));
         }
@@ -55,14 +55,14 @@ impl TypedValue {
     }
 
     /// The type of a field, map entry or list element.
-    pub(in crate::cli) fn kind_of(&self, name: &str) -> &'static str {
+    pub(crate) fn kind_of(&self, name: &str) -> &'static str {
         let kind = self.kind.trim_start_matches('*');
         let item = kind.strip_prefix("[]").or_else(|| kind.strip_prefix("{}"));
         item.or_else(|| field_type(kind, name)).unwrap_or_default()
     }
 
     /// The keys and values of a list or map, or `None` for other types.
-    pub(in crate::cli) fn items(&self) -> Option<Vec<(Self, Self)>> {
+    pub(crate) fn items(&self) -> Option<Vec<(Self, Self)>> {
         let item = |key: Value, name: &str, value: &Value| {
             (Self::from(key), Self { value: value.clone(), kind: self.kind_of(name) })
         };
@@ -83,7 +83,7 @@ impl TypedValue {
     }
 
     /// Go's truthiness: not nil, zero or empty. Structs and non-nil pointers are always true.
-    pub(in crate::cli) fn is_truthy(&self) -> bool {
+    pub(crate) fn is_truthy(&self) -> bool {
         match &self.value {
             Value::Null => false,
             _ if self.kind.starts_with('*') || self.kind == "time" => true,
@@ -98,7 +98,7 @@ impl TypedValue {
     }
 
     /// Formats the value like Go's `%v`.
-    pub(in crate::cli) fn to_go_string(&self) -> String {
+    pub(crate) fn to_go_string(&self) -> String {
         match (&self.value, self.kind.trim_start_matches('*')) {
             (Value::Null, kind) if kind.starts_with("[]") => "[]".to_owned(),
             (Value::Null, kind) if kind.starts_with("{}") => "map[]".to_owned(),
@@ -135,7 +135,7 @@ fn get_ignoring_case<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
 }
 
 /// The zero value for a field that the JSON omits.
-pub(in crate::cli) fn zero_value(kind: &str) -> Value {
+pub(crate) fn zero_value(kind: &str) -> Value {
     match kind {
         "" | "text" | "bytes" => "".into(),
         "number" | "span" => Value::from(0),
@@ -159,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::cli::output::template::Template;
+    use crate::output::template::Template;
 
     fn check(kind: &'static str, value: &Value, cases: &[(&str, &str)]) {
         for (text, expected) in cases {

@@ -1,10 +1,11 @@
 //! Protects the paths that an image declares as `VOLUME` in tasks that were not planned with them.
 
+use skep_base::id::TaskId;
+use skep_model::service::{Mount, MountKind};
+use skep_model::task::Task;
+
 use super::{ActionRunner, StepError};
-use crate::base::id::TaskId;
-use crate::daemon::storage::records::TaskRecord;
-use crate::model::service::{Mount, MountKind};
-use crate::model::task::Task;
+use crate::storage::records::TaskRecord;
 
 impl ActionRunner {
     /// Turns the task's anonymous volumes into the named ones. A task has anonymous ones if an

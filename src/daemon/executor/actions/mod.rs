@@ -12,33 +12,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Scope, ScopedJoinHandle};
 
+use skep_base::error_chain;
+use skep_base::exec_protocol::{FLAG_EXIT, INIT_PATH};
+use skep_base::id::TaskId;
+use skep_base::sync::Mutex;
+use skep_base::time::Time;
+use skep_host::images::{ImageError, ImageStore, Lease};
+use skep_host::net::{Net, NetError, TaskNet};
+use skep_host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
+use skep_host::secrets::sealed_copies::SealedCopies;
+use skep_logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
+use skep_model::cluster::Fence;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::record::ImageRecord;
+use skep_model::image::reference::Reference;
+use skep_model::local_data::DataLabels;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::delivery::{Content, clean_path};
+use skep_model::security::registry_auth::RegistryAuth;
+use skep_model::service::RestartCondition;
+use skep_os::clock::Clock;
+use skep_os::disk::layout::DataRoot;
+
 pub(crate) use self::recovery::RecoveredTasks;
-use crate::base::error_chain;
-use crate::base::exec_protocol::{FLAG_EXIT, INIT_PATH};
-use crate::base::id::TaskId;
-use crate::base::sync::Mutex;
-use crate::base::time::Time;
-use crate::daemon::executor::health;
-use crate::daemon::executor::host_settings::HostSettings;
-use crate::daemon::executor::lanes::MissingImage;
-use crate::daemon::executor::task_net::{default_hostname, hosts, resolv_conf};
-use crate::daemon::host::Host;
-use crate::daemon::images::{FetchError, Fetcher};
-use crate::daemon::storage::records::{self, TaskRecord};
-use crate::host::disk::layout::DataRoot;
-use crate::host::images::{ErrorKind, ImageError, ImageRecord, ImageStore, Lease};
-use crate::host::net::{Net, NetError, TaskNet};
-use crate::host::os::clock::Clock;
-use crate::host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
-use crate::host::secrets::sealed_copies::SealedCopies;
-use crate::logic::manager::io::Fence;
-use crate::logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
-use crate::model::image::reference::Reference;
-use crate::model::local_data::DataLabels;
-use crate::model::node::NodeDescription;
-use crate::model::protocol::delivery::{Content, clean_path};
-use crate::model::security::registry_auth::RegistryAuth;
-use crate::model::service::RestartCondition;
+use crate::executor::health;
+use crate::executor::host_settings::HostSettings;
+use crate::executor::lanes::MissingImage;
+use crate::executor::task_net::{default_hostname, hosts, resolv_conf};
+use crate::host::Host;
+use crate::images::{FetchError, Fetcher};
+use crate::storage::records::{self, TaskRecord};
 
 /// The host parts that actions need.
 #[derive(Debug)]
@@ -61,7 +64,7 @@ pub(crate) struct ActionRunner {
 
 /// An action on a task, with its inputs.
 #[derive(Debug)]
-pub(crate) struct Work {
+pub struct Work {
     pub(crate) action: Action,
     /// Written concurrently with the action, regardless of its outcome.
     pub(crate) record: Option<Box<PersistedTask>>,

@@ -1,16 +1,17 @@
 //! Connects a task to its networks, and to the namespaces that it shares.
 
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_host::net::{Step, TaskNet};
+use skep_host::runtime::ContainerInputs;
+use skep_logic::mesh;
+use skep_logic::worker::io::Prepare;
+use skep_model::service::sharing::Share;
+use skep_model::task::Task;
+
 use super::{ActionRunner, StepError};
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::daemon::executor::task_net::task_net;
-use crate::daemon::storage::records::TaskRecord;
-use crate::host::net::{Step, TaskNet};
-use crate::host::runtime::ContainerInputs;
-use crate::logic::mesh;
-use crate::logic::worker::io::Prepare;
-use crate::model::service::sharing::Share;
-use crate::model::task::Task;
+use crate::executor::task_net::task_net;
+use crate::storage::records::TaskRecord;
 
 impl ActionRunner {
     /// Returns the network to set up now. A task that shares its network or has a fixed address

@@ -4,19 +4,21 @@
 //! running untouched until that copy arrives. It is removed only if the leader does not know it
 //! either.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_host::runtime::{DiscoveredState, RuntimeError};
+use skep_logic::manager::io::Assignments;
+use skep_logic::worker::HealthCheck;
+use skep_logic::worker::io::{RecoveredContainer, RecoveredTask};
+use skep_model::cluster::Fence;
+use skep_model::network::Network;
+use skep_model::task::{Task, TaskState};
+
 use super::{ActionRunner, to_exit};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::daemon::error::{Fatal, OrFatal};
-use crate::daemon::executor::health;
-use crate::daemon::storage::records::{self, TaskRecord};
-use crate::host::runtime::{DiscoveredState, RuntimeError};
-use crate::logic::manager::io::{Assignments, Fence};
-use crate::logic::worker::HealthCheck;
-use crate::logic::worker::io::{RecoveredContainer, RecoveredTask};
-use crate::model::network::Network;
-use crate::model::task::{Task, TaskState};
+use crate::error::{Fatal, OrFatal};
+use crate::executor::health;
+use crate::storage::records::{self, TaskRecord};
 
 /// The result of task recovery.
 #[derive(Debug, Default)]
@@ -227,8 +229,9 @@ fn current_tasks(tasks: &[RecoveredTask]) -> impl Iterator<Item = &Task> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::fixture;
+
     use super::*;
-    use crate::model::fixture;
 
     #[test]
     fn the_last_started_task_of_a_slot_has_its_data() {

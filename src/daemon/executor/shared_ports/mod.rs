@@ -16,13 +16,13 @@ mod tests;
 
 use std::net::IpAddr;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::host::net::listeners::ListeningSocket;
-use crate::logic::worker::EPHEMERAL_PORTS;
-use crate::logic::worker::io::RefusedPort;
-use crate::model::protocol::control::{PortError, PortFault, RouteStats};
-use crate::model::protocol::route::{ListenKey, Listener, RouteTable};
-use crate::model::service::PublishMode;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_host::net::listeners::ListeningSocket;
+use skep_logic::worker::EPHEMERAL_PORTS;
+use skep_logic::worker::io::RefusedPort;
+use skep_model::protocol::control::{PortError, PortFault, RouteStats};
+use skep_model::protocol::route::{ListenKey, Listener, RouteTable};
+use skep_model::service::PublishMode;
 
 const DNS_PORT: u16 = 53;
 

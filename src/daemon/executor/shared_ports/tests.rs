@@ -1,10 +1,10 @@
 //! Tests of the listeners and warnings of shared ports.
 
 use expect_test::expect;
+use skep_model::protocol::route::Source;
+use skep_model::service::Protocol;
 
 use super::*;
-use crate::model::protocol::route::Source;
-use crate::model::service::Protocol;
 
 fn key(ip: &str, port: u16) -> ListenKey {
     ListenKey { ip: ip.parse().ok(), port, protocol: Protocol::Tcp }

@@ -7,20 +7,20 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use async_io::Async;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, Connection, ConnectionError};
+use skep_model::error_code::CodedError;
+use skep_model::protocol::peer::{Call, EXEC_BYTES_MAX, ExecMessage, Refusal};
 use smol::future::{or, zip};
 use smol::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::dial;
 use super::relay::{Incoming, Outgoing, relay};
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
-use crate::model::error_code::CodedError;
-use crate::model::protocol::peer::{Call, EXEC_BYTES_MAX, ExecMessage, Refusal};
+use crate::rpc::{RpcClient, Shared};
 
 impl RpcClient {
     /// Returns a socket that leads to a node's API, or the reason why there is none.
-    pub(crate) async fn connect_api(&self, node: NodeId) -> Result<Async<UnixStream>, CodedError> {
+    pub async fn connect_api(&self, node: NodeId) -> Result<Async<UnixStream>, CodedError> {
         let (result, connected) = async_channel::bounded(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let connected = dial(&shared, node, Call::Api).await.and_then(|connection| {

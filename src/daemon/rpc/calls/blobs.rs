@@ -7,21 +7,21 @@ use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_base::time::{Span, Time};
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::image::digest::Digest;
+use skep_model::protocol::peer::{
+    BlobRequest, Call, EXEC_BYTES_MAX, ExecFailure, ExecMessage, Message, Refusal, Source,
+};
 use smol::future::or;
 
 use super::dial_at;
 use super::relay::{Incoming, Outgoing, relay};
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::base::time::{Span, Time};
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::image::digest::Digest;
-use crate::model::protocol::peer::{
-    BlobRequest, Call, EXEC_BYTES_MAX, ExecFailure, ExecMessage, Message, Refusal, Source,
-};
+use crate::rpc::{RpcClient, Shared};
 
 /// The most blobs that a node sends at once. It refuses further requests as busy.
 pub(crate) const SERVED_MAX: usize = 32;

@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{Connection, DialError, ExpectedPeer, resolve};
+use skep_logic::mesh::RpcPaths;
+use skep_model::error_code::{CodedError, ErrorCode};
+use skep_model::protocol::peer::{Call, ManagerAddress, Refusal};
 use smol::future::or;
 
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcEvent, Shared, managers};
-use crate::host::peers::{Connection, DialError, ExpectedPeer, resolve};
-use crate::logic::mesh::RpcPaths;
-use crate::model::error_code::{CodedError, ErrorCode};
-use crate::model::protocol::peer::{Call, ManagerAddress, Refusal};
+use crate::rpc::{RpcEvent, Shared, managers};
 
 /// How long a direct connection is tried alone, if a relay could also reach the node.
 const DIRECT_HEAD_START: Duration = Duration::from_millis(300);

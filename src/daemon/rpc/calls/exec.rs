@@ -6,15 +6,16 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::protocol::peer::{Call, ExecFailure, ExecMessage, Message, Refusal};
+
 use super::dial;
 use super::relay::{Incoming, Outgoing, relay};
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::executor::execs::{self, ExecServer};
-use crate::daemon::rpc::thread::Tasks;
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::protocol::peer::{Call, ExecFailure, ExecMessage, Message, Refusal};
+use crate::executor::execs::{self, ExecServer};
+use crate::rpc::thread::Tasks;
+use crate::rpc::{RpcClient, Shared};
 
 /// Maximum concurrent attached processes that this node runs for other managers.
 pub(crate) const SERVED_MAX: usize = 16;

@@ -4,14 +4,15 @@ use std::net::Ipv4Addr;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::floating_ip;
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::floating_ip::ProbeReport;
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
 use super::dial;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::floating_ip;
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::floating_ip::ProbeReport;
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::rpc::{RpcClient, Shared};
 
 /// ARP probes per node. Together they take a second, which lets a sleeping Wi-Fi client respond.
 const REQUESTS: u8 = 5;
@@ -33,7 +34,7 @@ pub(super) async fn serve(accepted: AuthorizedCall) -> Result<(), ConnectionErro
 impl RpcClient {
     /// Has `nodes` probe for `address`. Blocks. Yields the report of each node that responds in
     /// time: `None` if it is not on the subnet.
-    pub(crate) fn probe_address(
+    pub fn probe_address(
         &self,
         nodes: &[NodeId],
         address: Ipv4Addr,

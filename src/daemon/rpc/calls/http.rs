@@ -7,24 +7,24 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use async_io::Async;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
+use skep_base::id::NodeId;
+use skep_host::peers::with_timeout;
+use skep_model::engine::ErrorBody;
+use skep_model::engine::container::{ContainerInspect, ContainerSummary};
+use skep_model::engine::event::EventMessage;
+use skep_model::engine::standby::{RestorePoint, Standby};
+use skep_model::engine::task::PullStatus;
+use skep_model::engine::volume::{DataStatus, Volume};
+use skep_os::http_client::{self, Body, encode};
+use skep_transfer::PassError;
 use smol::future::block_on;
 use smol::io::AsyncWriteExt;
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{Request, StatusCode};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::RpcClient;
-use crate::host::peers::with_timeout;
-use crate::host::transfer::PassError;
-use crate::http_client::{self, Body, encode};
-use crate::model::encoding::wire::SNAPSHOT_BYTES_MAX;
-use crate::model::engine::ErrorBody;
-use crate::model::engine::container::{ContainerInspect, ContainerSummary};
-use crate::model::engine::event::EventMessage;
-use crate::model::engine::standby::{RestorePoint, Standby};
-use crate::model::engine::task::PullStatus;
-use crate::model::engine::volume::{DataStatus, Volume};
+use crate::rpc::RpcClient;
 
 /// Size limits of a node's pulls, of its containers, and of an event or an error. A larger response
 /// is an error.
@@ -47,7 +47,7 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl RpcClient {
     /// The node's running pulls, by image name.
-    pub(crate) async fn pulls(
+    pub async fn pulls(
         &self,
         node: NodeId,
         timeout: Duration,
@@ -57,7 +57,7 @@ impl RpcClient {
     }
 
     /// What the node has in a volume or at a host path.
-    pub(crate) async fn data_status(
+    pub async fn data_status(
         &self,
         node: NodeId,
         name: &str,
@@ -71,7 +71,7 @@ impl RpcClient {
         Ok(serde_json::from_slice(&body)?)
     }
 
-    pub(crate) async fn list_containers(
+    pub async fn list_containers(
         &self,
         node: NodeId,
         ContainerQuery { all, with_size, filters }: &ContainerQuery,
@@ -84,7 +84,7 @@ impl RpcClient {
     }
 
     /// Blocks.
-    pub(crate) fn is_container_running(
+    pub fn is_container_running(
         &self,
         node: NodeId,
         id: &str,
@@ -96,7 +96,7 @@ impl RpcClient {
     }
 
     /// Blocks. An empty `signal` or `seconds` stands for the container's own setting.
-    pub(crate) fn stop_container(
+    pub fn stop_container(
         &self,
         node: NodeId,
         id: &str,
@@ -109,48 +109,45 @@ impl RpcClient {
     }
 
     /// Blocks.
-    pub(crate) fn standbys(&self, leader: NodeId) -> io::Result<Vec<Standby>> {
+    pub fn standbys(&self, leader: NodeId) -> io::Result<Vec<Standby>> {
         let request = Request::get("/skep/standbys?local=1");
         let body = block_on(self.fetch(leader, request, CONTAINERS_BYTES_MAX, 2 * POINTS_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Blocks.
-    pub(crate) fn restore_points(&self, node: NodeId, name: &str) -> io::Result<Vec<RestorePoint>> {
+    pub fn restore_points(&self, node: NodeId, name: &str) -> io::Result<Vec<RestorePoint>> {
         let request = Request::get(&*format!("/skep/restore-points?name={}", encode(name)));
         let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, POINTS_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Blocks.
-    pub(crate) fn inspect_volume(&self, node: NodeId, name: &str) -> io::Result<Volume> {
+    pub fn inspect_volume(&self, node: NodeId, name: &str) -> io::Result<Volume> {
         let request = Request::get(&*format!("/volumes/{}", encode(name)));
         let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, INSPECT_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Blocks.
-    pub(crate) fn remove_volume(&self, node: NodeId, name: &str) -> io::Result<()> {
+    pub fn remove_volume(&self, node: NodeId, name: &str) -> io::Result<()> {
         let request = Request::delete(&*format!("/volumes/{}", encode(name)));
         block_on(self.fetch(node, request, 0, REMOVE_TIMEOUT)).map(drop)
     }
 
     /// The manager's current store, as a snapshot. Blocks.
-    pub(in crate::daemon) fn store(&self, manager: NodeId) -> io::Result<Vec<u8>> {
+    pub(crate) fn store(&self, manager: NodeId) -> io::Result<Vec<u8>> {
         let request = Request::get("/skep/store");
         block_on(self.fetch(manager, request, SNAPSHOT_BYTES_MAX as u64, STORE_TIMEOUT))
     }
 
     /// Subscribes to the node's events.
-    pub(crate) async fn events(&self, node: NodeId) -> io::Result<EventStream> {
+    pub async fn events(&self, node: NodeId) -> io::Result<EventStream> {
         self.open(node, Request::get("/events")).await.map(EventStream)
     }
 
     /// Opens a connection for the protocol of `host::transfer`. Blocks, and so does the socket.
-    pub(in crate::daemon) fn open_volume_transfer(
-        &self,
-        node: NodeId,
-    ) -> Result<UnixStream, PassError> {
+    pub(crate) fn open_volume_transfer(&self, node: NodeId) -> Result<UnixStream, PassError> {
         let socket = block_on(self.connect_api(node)).map_err(|it| PassError::Busy(it.message))?;
         let request = post("/skep/volume-transfer").header("connection", "Upgrade");
         let upgrade = async {
@@ -205,18 +202,21 @@ impl RpcClient {
 }
 
 /// The parameters of Docker's container list.
-pub(crate) struct ContainerQuery {
-    pub(crate) all: bool,
-    pub(crate) with_size: bool,
-    pub(crate) filters: serde_json::Value,
+#[derive(Debug)]
+pub struct ContainerQuery {
+    pub all: bool,
+    pub with_size: bool,
+    pub filters: serde_json::Value,
 }
 
 /// Another node's events.
-pub(crate) struct EventStream(Response);
+pub struct EventStream(Response);
+
+impl_debug!(EventStream);
 
 impl EventStream {
     /// The end of the stream is an error.
-    pub(crate) async fn next(&mut self) -> io::Result<EventMessage> {
+    pub async fn next(&mut self) -> io::Result<EventMessage> {
         Ok(serde_json::from_slice(&self.0.line().await?)?)
     }
 }

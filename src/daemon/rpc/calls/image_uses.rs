@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_logic::image_gc::cluster;
+use skep_logic::manager::io::{Command, Reply};
+use skep_model::image::collection::{ImageNames, ImageUses};
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
 use super::{dial_manager, inventory};
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::logic::image_gc::cluster;
-use crate::logic::manager::io::{Command, Reply};
-use crate::model::image::collection::{ImageNames, ImageUses};
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::rpc::{RpcClient, RpcEvent, Shared};
 
 /// The most queries that a manager serves at once. Further ones wait, because the nodes of a
 /// cluster tend to fill their disks during the same update.

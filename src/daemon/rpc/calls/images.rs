@@ -3,13 +3,14 @@
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::{NodeId, TaskId};
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
 use super::dial;
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::{NodeId, TaskId};
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::rpc::{RpcClient, Shared};
 
 /// How long a service update waits for nodes to check their images.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,10 +32,7 @@ pub(super) async fn serve(
 impl RpcClient {
     /// Asks each node whether one of its `tasks` runs an image that its tag no longer refers to.
     /// Blocks. The result omits nodes that fail or do not respond in time.
-    pub(crate) fn stale_images(
-        &self,
-        tasks: BTreeMap<NodeId, Vec<TaskId>>,
-    ) -> BTreeMap<NodeId, bool> {
+    pub fn stale_images(&self, tasks: BTreeMap<NodeId, Vec<TaskId>>) -> BTreeMap<NodeId, bool> {
         let deadline = Instant::now() + TIMEOUT;
         let (reply, replies) = sync_channel(tasks.len());
         for (node, tasks) in tasks {

@@ -7,20 +7,20 @@ use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError, with_timeout};
+use skep_logic::images::Survey;
+use skep_logic::manager::io::View;
+use skep_model::image::inventory::Inventory;
+use skep_model::image::reference::Reference;
+use skep_model::node::NodeState;
+use skep_model::protocol::peer::{Call, ImageCommand, Message, Refusal};
 use smol::LocalExecutor;
 use smol::future::or;
 
 use super::dial;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError, with_timeout};
-use crate::logic::images::Survey;
-use crate::logic::manager::io::View;
-use crate::model::image::inventory::Inventory;
-use crate::model::image::reference::Reference;
-use crate::model::node::NodeState;
-use crate::model::protocol::peer::{Call, ImageCommand, Message, Refusal};
+use crate::rpc::{RpcClient, Shared};
 
 /// A node that takes longer is left out of a survey.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(4);
@@ -90,7 +90,7 @@ async fn perform(shared: &Shared, command: ImageCommand) -> Result<Inventory, St
 }
 
 /// Runs a command on a node, which may be this one.
-pub(in crate::daemon::rpc) async fn send(
+pub(in crate::rpc) async fn send(
     shared: &Shared,
     node: NodeId,
     command: ImageCommand,
@@ -109,7 +109,7 @@ pub(in crate::daemon::rpc) async fn send(
 }
 
 /// Runs a quick command on several nodes at once. The result omits those that fail.
-pub(in crate::daemon::rpc) async fn send_to_all(
+pub(in crate::rpc) async fn send_to_all(
     shared: &Shared,
     nodes: impl Iterator<Item = NodeId>,
     command: &ImageCommand,
@@ -134,22 +134,22 @@ pub(in crate::daemon::rpc) async fn send_to_all(
 }
 
 /// The nodes that may respond.
-pub(in crate::daemon::rpc) fn live_nodes(view: &View) -> impl Iterator<Item = NodeId> {
+pub(in crate::rpc) fn live_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     view.nodes.iter().filter(|(_, state)| *state != NodeState::Down).map(|(node, _)| node.id)
 }
 
 /// The images of all nodes that respond, this one included.
-pub(in crate::daemon::rpc) async fn survey(shared: &Shared, view: &View) -> Survey {
+pub(in crate::rpc) async fn survey(shared: &Shared, view: &View) -> Survey {
     send_to_all(shared, live_nodes(view), &ImageCommand::List(None)).await
 }
 
 impl RpcClient {
     /// Asks the nodes of `view` for their images. Blocks. Omits the nodes that do not respond.
-    pub(crate) fn survey_images(&self, view: &View) -> Survey {
+    pub fn survey_images(&self, view: &View) -> Survey {
         self.list_images(live_nodes(view).collect())
     }
 
-    pub(in crate::daemon) fn list_images(&self, nodes: Vec<NodeId>) -> Survey {
+    pub(crate) fn list_images(&self, nodes: Vec<NodeId>) -> Survey {
         let (reply, survey) = sync_channel(1);
         self.spawn(async move |shared: Arc<Shared>| {
             let survey = send_to_all(&shared, nodes.into_iter(), &ImageCommand::List(None)).await;

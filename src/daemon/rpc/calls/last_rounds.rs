@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::protocol::peer::{Call, Message, Refusal};
+use skep_os::clock;
+
 use super::dial_manager;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
-use crate::host::os::clock;
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::rpc::{RpcClient, RpcEvent, Shared};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -8,17 +8,18 @@
 
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::daemon::rpc::directory::SessionLeader;
-use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
-use crate::host::peers::{
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_host::peers::{
     AuthorizedCall, Connection, ConnectionError, DialError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
 };
-use crate::logic::restore::{LOCAL_STATE_BYTES_MAX, LocalState, ReturningNode};
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use skep_logic::restore::{LOCAL_STATE_BYTES_MAX, LocalState, ReturningNode};
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
+use crate::rpc::directory::SessionLeader;
+use crate::rpc::{RpcClient, RpcEvent, Shared};
 
 /// The size of each part of the response.
 const PART_BYTES: usize = 1 << 20;

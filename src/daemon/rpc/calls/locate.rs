@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
-use smol::future::or;
-
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::images::Cluster;
-use crate::daemon::rpc::images::tracker;
-use crate::daemon::rpc::{RpcClient, Shared, managers};
-use crate::host::peers::{AuthorizedCall, Connection, ConnectionError, DialError};
-use crate::model::protocol::peer::{
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, Connection, ConnectionError, DialError};
+use skep_model::protocol::peer::{
     BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, Message, Refusal, Source,
 };
+use smol::future::or;
+
+use crate::images::Cluster;
+use crate::rpc::images::tracker;
+use crate::rpc::{RpcClient, Shared, managers};
 
 /// The most requests that the leader serves at once. It refuses further ones as busy.
 pub(crate) const SERVED_MAX: usize = 512;

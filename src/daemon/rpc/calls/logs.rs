@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_channel::Sender;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, Connection, ConnectionError};
+use skep_model::protocol::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
 
 use super::dial;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::executor::logs::{Batch, BatchStatus, LocalLogs, LogMessage, error_text};
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::{AuthorizedCall, Connection, ConnectionError};
-use crate::model::protocol::peer::{Call, LOG_TASKS_MAX, LogsRequest, Message, Refusal};
+use crate::executor::logs::{Batch, BatchStatus, LocalLogs, LogMessage, error_text};
+use crate::rpc::{RpcClient, Shared};
 
 /// Maximum concurrent log streams served. Each occupies a thread while it reads.
 pub(crate) const SERVED_MAX: usize = 8;

@@ -24,6 +24,10 @@ mod window;
 
 use std::sync::Arc;
 
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_model::protocol::peer::{Call, Refusal};
+
 pub(super) use self::blobs::{Offers, SERVED_MAX as BLOBS_SERVED_MAX};
 pub(super) use self::dial::address_of;
 use self::dial::{dial, dial_at, dial_manager};
@@ -34,9 +38,6 @@ pub(super) use self::logs::SERVED_MAX as LOGS_SERVED_MAX;
 pub(super) use self::volumes::SERVED_MAX as VOLUME_QUERIES_MAX;
 use super::Shared;
 use super::thread::Tasks;
-use crate::base::id::NodeId;
-use crate::host::peers::{AuthorizedCall, ConnectionError};
-use crate::model::protocol::peer::{Call, Refusal};
 
 /// Serves a call from the node `caller`.
 pub(super) async fn serve(

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use async_io::Timer;
 use nix::libc;
-
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::rpc::directory::SessionLeader;
-use crate::daemon::rpc::{RpcEvent, Shared};
-use crate::host::net::address;
-use crate::host::peers::{
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::net::address;
+use skep_host::peers::{
     AuthorizedCall, ConnectionError, DialError, Endpoint, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
 };
-use crate::model::address::advertised_or_source;
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use skep_model::address::advertised_or_source;
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
+use crate::rpc::directory::SessionLeader;
+use crate::rpc::{RpcEvent, Shared};
 
 /// The first feature level with this call.
 pub(crate) const LEVEL: u32 = 6;

@@ -11,11 +11,11 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
+use skep_host::peers::{self, Connection, ConnectionError, with_timeout};
+use skep_model::protocol::peer::{EXEC_UNACKED_CHUNKS_MAX, ExecMessage, Message};
 use smol::future::or;
 
 use super::window::Window;
-use crate::host::peers::{self, Connection, ConnectionError, with_timeout};
-use crate::model::protocol::peer::{EXEC_UNACKED_CHUNKS_MAX, ExecMessage, Message};
 
 /// Keepalive interval. Shorter than the peer's idle timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);

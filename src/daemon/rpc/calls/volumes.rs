@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use skep_base::collections::BTreeSet;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_host::peers::{AuthorizedCall, ConnectionError, RESPONSE_TIMEOUT};
+use skep_logic::manager::io::{Command, Reply};
+use skep_logic::node::COMMAND_TIMEOUT_SECS;
+use skep_logic::volume_usage;
+use skep_model::protocol::peer::{Call, Message, Refusal};
+
 use super::dial_manager;
-use crate::base::collections::BTreeSet;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::daemon::error::{RequestError, Responder, reply};
-use crate::daemon::rpc::{RpcClient, RpcEvent, Shared};
-use crate::host::peers::{AuthorizedCall, ConnectionError, RESPONSE_TIMEOUT};
-use crate::logic::manager::io::{Command, Reply};
-use crate::logic::node::COMMAND_TIMEOUT_SECS;
-use crate::logic::volume_usage;
-use crate::model::protocol::peer::{Call, Message, Refusal};
+use crate::error::{RequestError, Responder, reply};
+use crate::rpc::{RpcClient, RpcEvent, Shared};
 
 /// The most queries that a manager serves at once. It refuses further ones as busy.
 pub(crate) const SERVED_MAX: usize = 8;

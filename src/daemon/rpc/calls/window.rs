@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::model::protocol::peer::EXEC_UNACKED_CHUNKS_MAX;
+use skep_model::protocol::peer::EXEC_UNACKED_CHUNKS_MAX;
 
 /// The delay that a stream may add to the shortest round trip that it has seen.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
+use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::node::COMMAND_TIMEOUT_SECS;
 use smol::lock::Semaphore;
 
 use super::calls::{BLOBS_SERVED_MAX, IMAGE_REQUESTS_MAX, Offers};
 use super::{RpcEvent, Shared};
-use crate::daemon::images::Fetcher;
-use crate::logic::manager::io::{Command, Reply, View};
-use crate::logic::node::COMMAND_TIMEOUT_SECS;
+use crate::images::Fetcher;
 
 /// What the image calls share.
 #[derive(Debug)]

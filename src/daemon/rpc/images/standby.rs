@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_base::time::{Span, Time};
+use skep_host::peers::with_timeout;
+use skep_logic::images::standby::{self, Need, Plan};
+use skep_logic::manager::io::View;
+use skep_model::protocol::peer::ImageCommand;
 use smol::future::or;
 
 use super::read_view;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::base::time::{Span, Time};
-use crate::daemon::rpc::calls::inventory;
-use crate::daemon::rpc::{RpcClient, Shared};
-use crate::host::peers::with_timeout;
-use crate::logic::images::standby::{self, Need, Plan};
-use crate::logic::manager::io::View;
-use crate::model::protocol::peer::ImageCommand;
+use crate::rpc::calls::inventory;
+use crate::rpc::{RpcClient, Shared};
 
 /// The delay after a change. It collects a burst of changes, and outlasts a short loss of a link.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
@@ -46,7 +46,7 @@ const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the task shares with the rest of the daemon.
 #[derive(Debug)]
-pub(in crate::daemon::rpc) struct Standby {
+pub(in crate::rpc) struct Standby {
     changes: (Sender<()>, Receiver<()>),
     /// The nodes that are fetching a copy now, with the images. A pair may occur more than once.
     ordered: Mutex<Vec<(NodeId, String)>>,
@@ -87,7 +87,7 @@ impl Standby {
     }
 
     /// Schedules a check.
-    pub(in crate::daemon::rpc) fn notify(&self) {
+    pub(in crate::rpc) fn notify(&self) {
         let sent = self.changes.0.try_send(());
         log_unsent!(trace, sent, "a check of the standby images is already scheduled");
     }
@@ -186,7 +186,7 @@ async fn prefetch(shared: &Shared, node: NodeId, image: &str) -> Result<(), Stri
 }
 
 /// Runs until the thread exits.
-pub(in crate::daemon::rpc) async fn maintain(shared: Arc<Shared>) {
+pub(in crate::rpc) async fn maintain(shared: Arc<Shared>) {
     let changes = &shared.images.standby.changes.1;
     let mut checked: Option<(Vec<Need>, Time)> = None;
     let mut retry: Option<Duration> = None;

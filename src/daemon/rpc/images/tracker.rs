@@ -7,21 +7,21 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_io::Timer;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_base::time::{Span, Time};
+use skep_logic::images::turns::{Turns, Waiter};
+use skep_logic::images::{Survey, copies, tags};
+use skep_logic::manager::io::{Command, View};
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
+use skep_model::image::tag_record;
+use skep_model::protocol::peer::{ImageCommand, ImageRequest, ImageResponse, Source, Sources};
 
 use super::{read_view, submit};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::base::time::{Span, Time};
-use crate::daemon::rpc::Shared;
-use crate::daemon::rpc::calls::{address_of, inventory};
-use crate::logic::images::turns::{Turns, Waiter};
-use crate::logic::images::{Survey, copies, tags};
-use crate::logic::manager::io::{Command, View};
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
-use crate::model::image::tag_record;
-use crate::model::protocol::peer::{ImageCommand, ImageRequest, ImageResponse, Source, Sources};
+use crate::rpc::Shared;
+use crate::rpc::calls::{address_of, inventory};
 
 /// How often a waiting node's request is reconsidered.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,7 +57,7 @@ struct State {
 
 /// A node's turn to fetch. Dropping it admits the next node.
 #[derive(Debug)]
-pub(in crate::daemon::rpc) struct Turn {
+pub(in crate::rpc) struct Turn {
     tracked: Arc<Tracked>,
     number: u64,
     progress: Option<u32>,
@@ -65,7 +65,7 @@ pub(in crate::daemon::rpc) struct Turn {
 
 impl Turn {
     /// Records the node's progress counter.
-    pub(in crate::daemon::rpc) fn report(&mut self, now: Time, progress: u32) {
+    pub(in crate::rpc) fn report(&mut self, now: Time, progress: u32) {
         if self.progress.replace(progress).is_some_and(|before| before != progress) {
             self.tracked.state.lock().turns.progress(now, self.number);
         }
@@ -81,7 +81,7 @@ impl Drop for Turn {
 }
 
 /// Handles a request of `node`. `respond` returns false if the node has disconnected.
-pub(in crate::daemon::rpc) async fn handle(
+pub(in crate::rpc) async fn handle(
     shared: &Shared,
     node: NodeId,
     request: ImageRequest,

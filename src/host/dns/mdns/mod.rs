@@ -15,7 +15,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use self::query::Query;
-use crate::host::net::address::is_global;
+use crate::net::address::is_global;
 
 /// How long the unicast lookup runs before the first mDNS query.
 const UNICAST_HEAD_START: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ pub fn split_local_name(address: &str) -> Option<(&str, &str)> {
 
 /// Replaces the name in `NAME.local[:PORT]` with its IP address. Returns any other advertise address
 /// unchanged. Blocks like [`lookup`].
-pub(crate) fn resolve_advertise_address(address: &str) -> Result<String, String> {
+pub fn resolve_advertise_address(address: &str) -> Result<String, String> {
     let Some((name, port)) = split_local_name(address) else { return Ok(address.to_owned()) };
     let found = super::lookup(name, Duration::ZERO);
     let found =

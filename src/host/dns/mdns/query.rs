@@ -9,11 +9,11 @@ use std::os::fd::AsFd;
 
 use nix::net::if_::if_nametoindex;
 use nix::poll::{PollFd, PollFlags};
+use skep_os::entropy;
+use skep_os::poll;
 
-use crate::host::dns::message::{self, A, AAAA};
-use crate::host::net::address;
-use crate::host::os::entropy;
-use crate::host::os::poll;
+use crate::dns::message::{self, A, AAAA};
+use crate::net::address;
 
 const PORT: u16 = 5353;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);

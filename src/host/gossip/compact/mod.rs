@@ -17,11 +17,11 @@
 //! Invariant: no input causes a panic or allocates more than a few times its own length.
 
 use chitchat::ChitchatId;
+use skep_base::collections::BTreeMap;
 
 use super::MESSAGE_BYTES_MAX;
 use super::filter::NODE_BYTES_MAX;
 use super::wire::{self, DeltaBuilder, DigestEntry, Message, Reader, Section, Value};
-use crate::base::collections::BTreeMap;
 
 /// The short id of a node generation. On a collision the entry applies to both, which is harmless:
 /// a node's own report about itself takes precedence.

@@ -1,8 +1,9 @@
 //! Round-trip and random-input tests for the compact encoding.
 
+use skep_base::rng::Rng;
+
 use super::*;
-use crate::base::rng::Rng;
-use crate::host::gossip::wire::SectionContent;
+use crate::gossip::wire::SectionContent;
 
 fn id(node: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(node, generation, ([10, 0, 0, 1], 7946).into())

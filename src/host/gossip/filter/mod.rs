@@ -19,10 +19,10 @@
 use std::net::{IpAddr, SocketAddr};
 
 use chitchat::{ChitchatId, NodeState};
+use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::wire::{self, DIGEST_ENTRY_BYTES, DigestEntry, Message, Section, SectionContent, Value};
 use super::{AdmittedNodes, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::base::collections::{BTreeMap, BTreeSet};
 
 /// Maximum length of a node id.
 pub(super) const NODE_BYTES_MAX: usize = 32;

@@ -16,13 +16,14 @@
 
 use std::net::SocketAddr;
 
+use skep_base::collections::BTreeMap;
+use skep_base::time::{Span, Time};
+
 use super::MESSAGE_BYTES_MAX;
 use super::counters::{Counter, Counters};
 use super::fragments::{self, Reassembler, Reassembly, UNFRAGMENTED_BYTES_MAX};
 use super::seal::{COUNTER_MAX, DatagramKind, Header, Keys, Salt, SenderKey};
 use super::window::ReplayWindow;
-use crate::base::collections::BTreeMap;
-use crate::base::time::{Span, Time};
 
 /// Maximum datagram size; fits an Ethernet frame with headroom for tunnels.
 pub(crate) const DATAGRAM_BYTES_MAX: usize = 1_400;

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 
+use skep_base::rng::Rng;
+
 use super::*;
-use crate::base::rng::Rng;
-use crate::host::gossip::seal::Key;
+use crate::gossip::seal::Key;
 
 const START: Time = Time(1_000_000);
 

@@ -12,6 +12,10 @@ use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
     ProtocolVersion, spawn_chitchat,
 };
+use skep_base::collections::BTreeMap;
+use skep_base::time::{Span, Time};
+use skep_os::entropy;
+use skep_os::reactor::{self, Socket};
 use smol::future::FutureExt as _;
 use tokio::net::with_datagram;
 use tokio::runtime::Runtime;
@@ -22,10 +26,6 @@ use super::session::SessionLayer;
 use super::shared::SharedState;
 use super::transport::GossipTransport;
 use super::{Member, generation};
-use crate::base::collections::BTreeMap;
-use crate::base::time::{Span, Time};
-use crate::host::os::entropy;
-use crate::host::os::reactor::{self, Socket};
 
 /// Round interval. Each round contacts up to three live peers and one dead one.
 const INTERVAL: Duration = Duration::from_millis(500);

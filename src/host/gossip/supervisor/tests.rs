@@ -1,10 +1,10 @@
 //! Tests the supervisor's handling of stalls and of an unexpected chitchat exit.
 
 use async_io::Async;
+use skep_os::clock::Clock;
 
 use super::*;
-use crate::host::gossip::{Config, Key, Keys};
-use crate::host::os::clock::Clock;
+use crate::gossip::{Config, Key, Keys};
 
 fn shared(dir: &std::path::Path) -> (Arc<SharedState>, Receiver<()>) {
     let config = Config {

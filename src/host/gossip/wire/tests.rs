@@ -1,9 +1,9 @@
 //! Tests the codec against chitchat's own encoding and against random input.
 
 use chitchat::{Chitchat, ChitchatConfig, FailureDetectorConfig, ProtocolVersion};
+use skep_base::rng::Rng;
 
 use super::*;
-use crate::base::rng::Rng;
 
 fn id(node: &str, generation: u64) -> ChitchatId {
     ChitchatId::new(node, generation, ([10, 0, 0, 1], 7946).into())

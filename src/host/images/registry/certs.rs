@@ -9,9 +9,9 @@ use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use skep_base::io_error::if_exists;
 
-use crate::base::io_error::if_exists;
-use crate::host::images::error::{ImageError, Result};
+use crate::images::error::{ImageError, Result};
 
 /// The contents of a registry's `certs.d` directories.
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl HostCertificates {
 }
 
 /// Reads the certificates in a PEM file, ignoring other and malformed items.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let pem = fs::read(path).map_err(|e| ImageError::io("read certificates of", path, e))?;
     let pem = String::from_utf8_lossy(&pem);
     let items = pem.split_inclusive("-----END CERTIFICATE-----");

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use log::debug;
 use serde::Deserialize;
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
+use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
 use ureq::Body;
 use ureq::http::{Response, Uri};
 
@@ -17,12 +20,9 @@ use super::agent::{Agents, authority, is_insecure, origin, redirect_target};
 use super::mirror::Mirror;
 use super::response::{Failure, Reply, header, read_body};
 use super::tls::{TlsConnector, is_client_rejected};
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::host::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
-use crate::host::images::error::{ImageError, Result};
-use crate::host::images::manifest;
-use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
+use crate::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
+use crate::images::error::{ImageError, Result};
+use crate::images::manifest;
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
 

@@ -1,8 +1,7 @@
 //! Parses the value of `--registry-mirror`.
 
+use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
 use ureq::http::Uri;
-
-use crate::model::image::reference::{DEFAULT_DOMAIN, Reference};
 
 /// A server that provides the images of a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]

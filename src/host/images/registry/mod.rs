@@ -23,10 +23,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use log::warn;
+use skep_base::error_chain;
+use skep_base::sync::Mutex;
+use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
+use skep_model::image::reference::Reference;
 use ureq::Body;
 use ureq::http::Response;
 
-pub(crate) use self::certs::certificates;
+pub use self::certs::certificates;
 use self::endpoint::{Endpoint, Request};
 pub use self::mirror::Mirror;
 pub use self::proxy::ProxyConfig;
@@ -38,11 +43,6 @@ use super::limits::Limits;
 use super::manifest;
 use super::store::Inner;
 use super::throughput::ThroughputLimits;
-use crate::base::error_chain;
-use crate::base::sync::Mutex;
-use crate::model::host_error::ErrorKind;
-use crate::model::image::digest::Digest;
-use crate::model::image::reference::Reference;
 
 /// Registry client settings.
 #[derive(Clone, Debug)]

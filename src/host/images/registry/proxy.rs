@@ -35,7 +35,7 @@ impl ProxyConfig {
     }
 
     /// Whether `url` names a proxy that skep can use.
-    pub(crate) fn is_valid_server(url: &str) -> bool {
+    pub fn is_valid_server(url: &str) -> bool {
         parse_server(url).is_some()
     }
 

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use skep_base::sync::Mutex;
 use ureq::Error;
 use ureq::config::Config;
 use ureq::http::Uri;
@@ -11,8 +12,7 @@ use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::NextTimeout;
 
 use super::agent::port;
-use crate::base::sync::Mutex;
-use crate::host::dns;
+use crate::dns;
 
 /// How long a result is reused, since ureq resolves the name for each request. This is the TTL of
 /// a response to a one-shot mDNS query.

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 use serde_json::Value;
+use skep_base::duration::format_duration;
+use skep_base::escape;
 use ureq::Body;
 use ureq::http::{Response, Uri};
 
 use super::RegistryConfig;
 use super::endpoint::Request;
-use crate::base::duration::format_duration;
-use crate::base::escape;
-use crate::host::images::error::{ImageError, Result};
+use crate::images::error::{ImageError, Result};
 
 /// Read buffer size for documents.
 const DOCUMENT_CHUNK: usize = 8 * 1024;

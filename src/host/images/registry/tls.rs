@@ -18,6 +18,7 @@ use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct,
     RootCertStore, SignatureScheme, StreamOwned,
 };
+use skep_base::time::Wall;
 use ureq::Error;
 use ureq::unversioned::transport::{
     Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport, TransportAdapter,
@@ -25,8 +26,7 @@ use ureq::unversioned::transport::{
 
 use super::RegistryConfig;
 use super::certs::{HostCertificates, certificates, contains_der};
-use crate::base::time::Wall;
-use crate::host::images::error::{ImageError, Result};
+use crate::images::error::{ImageError, Result};
 
 /// The TLS step of ureq's chain of connectors.
 #[derive(Clone, Debug)]

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use crate::host::images::limits::Limits;
-use crate::host::images::registry::RegistryConfig;
-use crate::host::images::store::ImageStore;
-use crate::host::images::unpack::unpack;
+use crate::images::limits::Limits;
+use crate::images::registry::RegistryConfig;
+use crate::images::store::ImageStore;
+use crate::images::unpack::unpack;
 
 /// One entry without data, or a file.
 fn entry(name: &str, flag: u8, data: &[u8]) -> Vec<u8> {
@@ -51,7 +51,7 @@ fn images_of_an_archive_are_counted_before_their_documents_are_read() {
     let limits = Limits { archive_images_max: 2, disk_reserve_bytes: 0, ..Limits::default() };
     let root = temp_dir("images");
     let config = RegistryConfig { limits, ..RegistryConfig::default() };
-    let store = ImageStore::open(&root, crate::host::images::host_platform(), config).unwrap();
+    let store = ImageStore::open(&root, crate::images::host_platform(), config).unwrap();
     let load = |images: usize| {
         let one = r#"{"Config":"absent.json","Layers":[]}"#;
         let list = format!("[{}]", vec![one; images].join(","));

@@ -14,15 +14,15 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
+use skep_base::error_chain;
+use skep_base::units::human_size;
 
-use crate::base::error_chain;
-use crate::base::units::human_size;
-use crate::host::install::systemd;
-use crate::host::net::NftError;
-use crate::host::net::probe::{self, ProbeResults};
-use crate::host::runtime::RuntimeError;
-use crate::host::runtime::cgroup::Cgroups;
-use crate::host::runtime::preflight::{runc_version, try_overlay};
+use crate::install::systemd;
+use crate::net::NftError;
+use crate::net::probe::{self, ProbeResults};
+use crate::runtime::RuntimeError;
+use crate::runtime::cgroup::Cgroups;
+use crate::runtime::preflight::{runc_version, try_overlay};
 
 /// The oldest kernel that has all required system calls.
 const KERNEL_VERSION_MIN: (u32, u32) = (5, 10);
@@ -218,14 +218,13 @@ fn check_cgroups(findings: &mut Vec<Finding>) {
 }
 
 /// The warning for a kernel without the memory controller.
-pub(crate) fn memory_warning() -> String {
+pub fn memory_warning() -> String {
     format!("memory limits have no effect: {}", memory::advice(Path::new("/")))
 }
 
 fn check_runc(findings: &mut Vec<Finding>) {
     let version = runc_version();
-    let vulnerability =
-        version.as_ref().ok().and_then(crate::host::runtime::runc::RuncVersion::warning);
+    let vulnerability = version.as_ref().ok().and_then(crate::runtime::runc::RuncVersion::warning);
     findings.push(match vulnerability {
         Some(warning) => Finding::new("runc", Verdict::Warning, warning),
         None => Finding::from_result("runc", version.map(|version| version.text)),
@@ -233,7 +232,7 @@ fn check_runc(findings: &mut Vec<Finding>) {
 }
 
 fn check_apparmor() -> Option<Finding> {
-    Some(match crate::host::runtime::apparmor::check()? {
+    Some(match crate::runtime::apparmor::check()? {
         Ok(profile) => Finding::new("apparmor", Verdict::Passed, format!("profile {profile}")),
         Err(warning) => Finding::new("apparmor", Verdict::Warning, warning),
     })

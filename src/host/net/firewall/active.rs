@@ -1,10 +1,11 @@
 //! Identifies the firewall that filters inbound connections, for remedies in diagnostics.
 
+use skep_model::firewall::HostFirewall;
+
 use super::chains::{Hook, Table};
 use super::legacy::{self, Iptables};
 use super::{firewalld, nftables};
-use crate::host::net::nft::Nft;
-use crate::model::firewall::HostFirewall;
+use crate::net::nft::Nft;
 
 /// Examines the calling thread's network namespace. Returns `None` if no firewall blocks by
 /// default, or if the rules cannot be read.

@@ -1,7 +1,7 @@
 //! A model of another program's filter table, shared by nftables and iptables-legacy, and the
 //! decision where to insert accept rules in it. No I/O.
 
-use crate::host::net::Names;
+use crate::net::Names;
 
 /// The kernel's limit for nested jumps. Deeper chains are not examined.
 const JUMP_DEPTH_MAX: usize = 16;

@@ -7,8 +7,8 @@
 //! therefore restricts tasks to the ports that the default zone opens.
 
 use super::chains::{Rule, Table, Verdict, words};
-use crate::host::net::Names;
-use crate::host::net::program::{self, ProgramError};
+use crate::net::Names;
+use crate::net::program::{self, ProgramError};
 
 pub(super) const TABLE: &str = "inet firewalld";
 

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 
 use super::chains::{AcceptRule, Chain, Hook, Insertion, Rule, Table, Verdict, words};
-use crate::host::net::program::{self, ProgramError};
+use crate::net::program::{self, ProgramError};
 
 const LOCK_FILE: &str = "/run/xtables.lock";
 

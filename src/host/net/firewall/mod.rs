@@ -21,14 +21,14 @@ use std::os::fd::AsFd as _;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::inotify::Inotify;
+use skep_base::error_chain;
+use skep_os::poll;
 
 pub use self::active::active_firewall;
 use self::chains::{Hook, Syntax, Table, accept_rules};
 use self::legacy::Iptables;
 use super::{Names, Net, NetError, Result, TableState};
-use crate::base::error_chain;
-use crate::host::netlink::{NftEvents, nft_tables};
-use crate::host::os::poll;
+use crate::netlink::{NftEvents, nft_tables};
 
 /// An iptables-legacy change that failed. The daemon does not repeat it, because each attempt
 /// causes an inotify event and so another attempt.

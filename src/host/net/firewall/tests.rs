@@ -6,7 +6,7 @@ use expect_test::expect;
 
 use super::chains::{Syntax, accept_rules};
 use super::{firewalld, legacy, nftables};
-use crate::host::net::Names;
+use crate::net::Names;
 
 fn names() -> Names {
     let names = Names::new(Path::new("/var/lib/skep"));

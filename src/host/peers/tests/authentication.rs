@@ -1,8 +1,9 @@
 //! Tests of certificate authentication and authorisation, including wrong clocks.
 
+use skep_model::protocol::peer::PROTOCOL_NEWEST;
+use skep_model::security::validity::ExpiryStatus;
+
 use super::*;
-use crate::model::protocol::peer::PROTOCOL_NEWEST;
-use crate::model::security::validity::ExpiryStatus;
 
 #[test]
 fn certificates_identify_both_sides() {

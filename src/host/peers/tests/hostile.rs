@@ -4,15 +4,16 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::thread;
 
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Kind, WireError};
+use skep_model::protocol::peer::kinds;
+use skep_model::protocol::peer::{Hello, MEMBER_BYTES_MAX, PROTOCOL_NEWEST, PROTOCOL_OLDEST};
 use smol::io::AsyncWriteExt;
 
 use super::*;
-use crate::host::peers::dial::ClientStream;
-use crate::host::peers::limits::{NODE_CONNECTIONS_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
-use crate::host::peers::tls::{self, ANY_NAME, AcceptPolicy};
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Kind, WireError};
-use crate::model::protocol::peer::{Hello, MEMBER_BYTES_MAX, PROTOCOL_NEWEST, PROTOCOL_OLDEST};
+use crate::peers::dial::ClientStream;
+use crate::peers::limits::{NODE_CONNECTIONS_MAX, UNAUTHENTICATED_PER_ADDRESS_MAX};
+use crate::peers::tls::{self, ANY_NAME, AcceptPolicy};
 
 /// Opens TLS to a manager of `cluster`, optionally with a client certificate, without sending
 /// `Hello`.
@@ -87,7 +88,7 @@ fn first_message_must_be_a_valid_hello() {
     let result = handshake_result(Some(Role::Manager), &raft);
     assert!(matches!(
         result,
-        Err(HandshakeError::Connection(ConnectionError::Unexpected(Kind::PEER_RAFT)))
+        Err(HandshakeError::Connection(ConnectionError::Unexpected(kinds::PEER_RAFT)))
     ));
     let mut long = bytes(&Message::Hello(Hello::new(Call::Join)));
     long[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -98,7 +99,7 @@ fn first_message_must_be_a_valid_hello() {
     );
     assert!(wire, "{result:?}");
     let mut malformed = Vec::new();
-    wire::encode_raw_into(Kind::PEER_HELLO, 1, &[0xff], 9, &mut malformed).unwrap();
+    wire::encode_raw_into(kinds::PEER_HELLO, 1, &[0xff], 9, &mut malformed).unwrap();
     let result = handshake_result(None, &malformed);
     assert!(matches!(result, Err(HandshakeError::Connection(ConnectionError::Wire(_)))));
 }
@@ -113,10 +114,10 @@ fn oversized_or_unexpected_message_closes_the_connection() {
         [&kind.0.to_le_bytes()[..], &1u16.to_le_bytes(), &length].concat()
     };
     for (input, too_long) in [
-        (header(Kind::PEER_RAFT, MEMBER_BYTES_MAX + 1), true),
-        (header(Kind::PEER_PING, 5_000), true),
-        (header(Kind::PEER_FORWARD, 1), false),
-        (header(Kind::PEER_JOIN, 1), false),
+        (header(kinds::PEER_RAFT, MEMBER_BYTES_MAX + 1), true),
+        (header(kinds::PEER_PING, 5_000), true),
+        (header(kinds::PEER_FORWARD, 1), false),
+        (header(kinds::PEER_JOIN, 1), false),
         (header(Kind(999), 1), false),
     ] {
         let (listener, address) = manager.listen();
@@ -205,7 +206,7 @@ fn trickled_join_request_times_out() {
         async {
             let mut stream = connect_raw(&cluster, None, address).await;
             stream.write_all(&hello).await.unwrap();
-            let header = [&Kind::PEER_JOIN.0.to_le_bytes()[..], &[1, 0, 0, 4, 0, 0]].concat();
+            let header = [&kinds::PEER_JOIN.0.to_le_bytes()[..], &[1, 0, 0, 4, 0, 0]].concat();
             for byte in header.into_iter().chain([0; 100]) {
                 // Keep each gap short. Stop once the server has closed the connection.
                 Timer::after(Duration::from_millis(10)).await;

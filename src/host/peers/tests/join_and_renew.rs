@@ -4,10 +4,11 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::thread;
 
+use skep_model::node::Availability;
+use skep_model::protocol::peer::{Join, Joined, ManagerAddress, Renewed};
+use skep_model::security::join_token::{JoinSecret, JoinToken};
+
 use super::*;
-use crate::model::node::Availability;
-use crate::model::protocol::peer::{Join, Joined, ManagerAddress, Renewed};
-use crate::model::security::join_token::{JoinSecret, JoinToken};
 
 const SECRET: JoinSecret = JoinSecret(0x1234_5678);
 

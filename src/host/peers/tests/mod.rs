@@ -9,13 +9,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
+use skep_model::node::Role;
+use skep_model::protocol::peer::{Call, Message, Refusal};
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+
 use super::*;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::host::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
-use crate::model::node::Role;
-use crate::model::protocol::peer::{Call, Message, Refusal};
-use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use crate::pki::{Authority, Credentials, NodeKey, SigningRequest, Trust};
 
 const DAY: u64 = 86_400_000_000;
 const YEAR: u64 = 365 * DAY;

@@ -2,12 +2,13 @@
 
 use std::time::Instant;
 
+use skep_model::protocol::peer::MEMBER_BYTES_MAX;
+
 use super::*;
-use crate::host::peers::driver::SESSION_PING_INTERVAL;
-use crate::host::peers::forward::ForwardError;
-use crate::host::peers::outbox::OUTBOX_BYTES_MAX;
-use crate::host::peers::outbox::OUTBOX_FRAMES_MAX;
-use crate::model::protocol::peer::MEMBER_BYTES_MAX;
+use crate::peers::driver::SESSION_PING_INTERVAL;
+use crate::peers::forward::ForwardError;
+use crate::peers::outbox::OUTBOX_BYTES_MAX;
+use crate::peers::outbox::OUTBOX_FRAMES_MAX;
 
 /// An established call between two managers.
 fn connect_managers(kind: Call) -> (IncomingCall, OutgoingCall) {
@@ -272,7 +273,7 @@ fn forwarded_command_times_out_at_its_deadline() {
     assert!(matches!(failed, Err(ForwardError::Timeout)), "{failed:?}");
     // A node that is not the leader refuses.
     let leader_address =
-        || crate::model::protocol::peer::ManagerAddress { node: WORKER, address: "a:1".into() };
+        || skep_model::protocol::peer::ManagerAddress { node: WORKER, address: "a:1".into() };
     let (_, failed) = run_both(
         async {
             let accepted = accept_handshake(&listener).await.unwrap();

@@ -16,15 +16,15 @@ use nix::NixPath;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use skep_base::id::TaskId;
+use skep_base::probe_protocol::{ProbeRequest, VERSION};
+use skep_os::{child, process};
 
 use super::request::Bundle;
 use super::run::{self, RunOutcome, StartSignal, Timeouts};
 use super::{CGROUP, OUTPUT_BYTES_MAX};
-use crate::base::id::TaskId;
-use crate::base::probe_protocol::{ProbeRequest, VERSION};
-use crate::host::os::{child, process};
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
 
 /// The flag of `open_tree` that creates a detached bind mount.
 const OPEN_TREE_CLONE: libc::c_int = 1;

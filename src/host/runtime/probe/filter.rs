@@ -14,12 +14,12 @@ use nix::libc;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
 
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::host::runtime::overlay::create_dir;
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::runtime::overlay::create_dir;
 
 /// The scratch container's ID, and the name of its cgroup and of its bundle in the exec root.
 const SCRATCH: &str = "seccomp";
@@ -40,7 +40,7 @@ const PTRACE_SECCOMP_GET_FILTER: libc::c_long = 0x420c;
 
 /// Filters by the JSON text of their profile. The lock also guards the scratch container.
 #[derive(Debug, Default)]
-pub(in crate::host::runtime) struct FilterCache(Mutex<BTreeMap<String, CachedFilter>>);
+pub(in crate::runtime) struct FilterCache(Mutex<BTreeMap<String, CachedFilter>>);
 
 #[derive(Debug)]
 struct CachedFilter {
@@ -94,7 +94,7 @@ impl Runtime {
     }
 
     /// Removes the scratch container, if there is one. A daemon that was killed may have left it.
-    pub(in crate::host::runtime) fn remove_scratch_container(&self) {
+    pub(in crate::runtime) fn remove_scratch_container(&self) {
         let remove = |bundle: &Path| {
             // Killing the process first saves the time that runc would wait for its exit.
             self.cgroups.remove(SCRATCH)?;
@@ -110,7 +110,7 @@ impl Runtime {
     }
 
     /// Waits until no probe uses the scratch container. A probe may outlast its task.
-    pub(in crate::host::runtime) fn wait_for_scratch_container(&self) {
+    pub(in crate::runtime) fn wait_for_scratch_container(&self) {
         drop(self.seccomp_filters.0.lock());
     }
 

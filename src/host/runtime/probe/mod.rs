@@ -21,14 +21,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use skep_base::id::TaskId;
+use skep_base::shim_wire::Phase;
 
 pub(super) use self::filter::FilterCache;
 use self::run::{RunOutcome, StartSignal, Timeouts};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::shim_client::is_final;
 use super::{Runtime, SHIM_TIMEOUT};
-use crate::base::id::TaskId;
-use crate::base::shim_wire::Phase;
 
 /// Maximum number of checks starting concurrently. Starting is the CPU-heavy part, so a check
 /// releases its permit once its process runs.
@@ -157,7 +157,7 @@ impl Runtime {
     ///
     /// # Errors
     /// When something in it cannot be killed.
-    pub(crate) fn kill_health_checks(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub fn kill_health_checks(&self, task: TaskId) -> Result<(), RuntimeError> {
         let cgroup = format!("{task}/{CGROUP}");
         // The reaper exits by itself after its descendants. If it died first, they would become
         // zombies of the container's first process.
@@ -182,7 +182,7 @@ impl Runtime {
 
     /// Whether the container is running and not exiting. The kernel kills the other processes
     /// before init, and the shim learns of the exit last.
-    pub(crate) fn is_running(&self, task: TaskId) -> Result<bool, RuntimeError> {
+    pub fn is_running(&self, task: TaskId) -> Result<bool, RuntimeError> {
         Ok(self.running_pid(task)?.is_some())
     }
 

@@ -10,10 +10,10 @@ use nix::sched::CloneFlags;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
+use skep_base::probe_protocol::{CapabilityMasks, ProbeRequest, Rlimit};
 
-use crate::base::probe_protocol::{CapabilityMasks, ProbeRequest, Rlimit};
-use crate::host::runtime::caps;
-use crate::host::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::caps;
+use crate::runtime::error::{IoContext, RuntimeError};
 
 /// The parts of `config.json` that apply to an additional process.
 #[derive(Debug, Deserialize)]

@@ -15,11 +15,10 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout};
 use nix::sys::socket::{MsgFlags, recv};
-
-use crate::base::probe_protocol::STARTED;
-use crate::host::os::child;
-use crate::host::os::poll;
-use crate::host::os::process;
+use skep_base::probe_protocol::STARTED;
+use skep_os::child;
+use skep_os::poll;
+use skep_os::process;
 
 /// Polling interval for the pid file, and for runc's exit on kernels without pidfd (before 5.3).
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -5,18 +5,19 @@
 
 use std::path::Path;
 
+use skep_base::id::TaskId;
+use skep_model::service::{Labels, Mount, MountKind};
+use skep_model::volume::is_anonymous;
+use skep_os::disk::{Disk as _, HostDisk};
+
 use super::{VolumeMetadata, VolumeUser, Volumes, check_name, is_user, read_list, write_list};
-use crate::base::id::TaskId;
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::model::service::{Labels, Mount, MountKind};
-use crate::model::volume::is_anonymous;
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
 
 impl Runtime {
     /// Makes the task's anonymous volume at the target of `mount` the volume that `mount` names.
     /// Does nothing if there is none.
-    pub(crate) fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
+    pub fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
         let MountKind::Volume { name, labels, .. } = &mount.kind else { return Ok(()) };
         let list = self.paths(task).volumes();
         let others =

@@ -13,29 +13,29 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use skep_archive::{ArchiveError, Extracted};
+use skep_model::service::Labels;
+use skep_model::volume::is_bind;
+use skep_os::disk::{Disk as _, HostDisk};
 
 use super::{
     DATA_DIR, VolumeMetadata, Volumes, check_name, fill, has_options, is_empty, is_user,
     remove_tree, to_wall,
 };
-use crate::archive::{self, ArchiveError, Extracted};
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::{Runtime, copyup};
-use crate::model::service::Labels;
-use crate::model::volume::is_bind;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::{Runtime, copyup};
 
 /// The open data directory of a volume, or an open bind source, which may be a file.
 #[derive(Debug)]
-pub(crate) struct VolumeContent {
+pub struct VolumeContent {
     pub directory: File,
     pub path: PathBuf,
 }
 
 /// What an import does with existing content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ImportMode {
+pub enum ImportMode {
     /// Refuses it.
     Create,
     Replace,
@@ -45,7 +45,7 @@ pub(crate) enum ImportMode {
 
 /// Why an import failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ImportError {
+pub enum ImportError {
     /// The volume is in use or not empty.
     #[error("{0}")]
     Conflict(String),
@@ -57,7 +57,7 @@ pub(crate) enum ImportError {
 
 impl VolumeContent {
     /// False if the volume was removed or replaced after it was opened.
-    pub(crate) fn is_current(&self) -> bool {
+    pub fn is_current(&self) -> bool {
         let identity = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
         let opened = self.directory.metadata().map(identity).ok();
         opened.is_some() && opened == fs::metadata(&self.path).map(identity).ok()
@@ -65,7 +65,7 @@ impl VolumeContent {
 }
 
 impl Volumes {
-    pub(in crate::host::runtime) fn data_dir(&self, name: &str) -> PathBuf {
+    pub(in crate::runtime) fn data_dir(&self, name: &str) -> PathBuf {
         self.root.join(name).join(DATA_DIR)
     }
 
@@ -73,7 +73,7 @@ impl Volumes {
     ///
     /// # Errors
     /// If the volume does not exist or has driver options.
-    pub(crate) fn open_content(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+    pub fn open_content(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
         if is_bind(name) {
             return self.open_bind(name);
         }
@@ -156,7 +156,7 @@ impl Runtime {
     /// # Errors
     /// If the volume is in use, is not empty and `mode` refuses that, or the archive cannot be
     /// extracted. The volume is then unchanged.
-    pub(crate) fn import_volume(
+    pub fn import_volume(
         &self,
         name: &str,
         source: &mut dyn Read,
@@ -235,5 +235,5 @@ impl Runtime {
 /// Extracts an archive, which may be compressed, into an empty directory.
 pub(super) fn extract(source: &mut dyn Read, root: File) -> Result<Extracted, ArchiveError> {
     let source = io::BufReader::with_capacity(64 << 10, source);
-    archive::restore(&mut archive::decompress(source).map_err(ArchiveError::Read)?, root)
+    skep_archive::restore(&mut skep_archive::decompress(source).map_err(ArchiveError::Read)?, root)
 }

@@ -1,5 +1,5 @@
 //! Keeps a task from starting on a missing or outdated copy of its data, also without a manager
-//! ([`crate::model::volume_copy`]).
+//! ([`skep_model::volume_copy`]).
 //!
 //! ```text
 //! volumes/NAME/stamp    the copy's ID and generation; a missing or damaged one gets a new ID
@@ -19,18 +19,18 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_model::local_data::LABEL_IMAGE_PATH;
+use skep_model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
+use skep_model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
+use skep_os::disk::state_file::{self, StateFileError};
+use skep_os::disk::{Disk as _, HostDisk};
 
 use super::{Volume, Volumes, failed};
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::model::encoding::wire::Kind;
-use crate::model::local_data::LABEL_IMAGE_PATH;
-use crate::model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
-use crate::model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
+use crate::runtime::error::{IoContext, RuntimeError};
 
 const STAMP_FILE: &str = "stamp";
 const CLAIMS_FILE: &str = "claims";
@@ -82,7 +82,7 @@ pub(super) fn new_stamp() -> Stamp {
 
 impl Volumes {
     /// Loads the claims of `node` from `directory`, before any of its tasks starts, and returns them.
-    pub(crate) fn load_claims(&self, node: NodeId, directory: &Path) -> Claims {
+    pub fn load_claims(&self, node: NodeId, directory: &Path) -> Claims {
         let path = directory.join(CLAIMS_FILE);
         let stored = state_file::read::<Record>(&path, Kind::NODE_CLAIMS, VERSION);
         let is_damaged = stored.is_err();
@@ -100,13 +100,13 @@ impl Volumes {
         let persisted = if is_damaged { Record::default() } else { record.clone() };
         self.replace_record(record.clone(), Some((path, persisted)));
         if record.claims.values().any(|it| it.has_standby) {
-            crate::host::transfer::rounds::hint::remove_unused_instances();
+            skep_transfer::rounds::hint::remove_unused_instances();
         }
         record.claims
     }
 
     /// Drops the claims of a node that leaves its swarm.
-    pub(crate) fn forget_claims(&self, directory: &Path) {
+    pub fn forget_claims(&self, directory: &Path) {
         self.replace_record(Record::default(), None);
         self.drop_indexes(&|_| false);
         log_err_chain!(warn, state_file::remove(&directory.join(CLAIMS_FILE)));
@@ -121,7 +121,7 @@ impl Volumes {
     }
 
     /// Replaces the claims in memory. Returns whether [`Self::persist_claims`] has work to do.
-    pub(crate) fn set_claims(&self, claims: Claims) -> bool {
+    pub fn set_claims(&self, claims: Claims) -> bool {
         let has_work = !claims.is_empty() || !self.index.binds().is_empty();
         let previous = std::mem::replace(&mut self.claims.current.lock().claims, claims);
         self.claims.are_confirmed.store(true, Ordering::SeqCst);
@@ -130,13 +130,13 @@ impl Volumes {
 
     /// Lets tasks use this data before a leader confirms the claims. Unlike a confirmation, it sets
     /// no superseded bind source aside.
-    pub(crate) fn permit_unconfirmed(&self, data: Vec<String>) {
+    pub fn permit_unconfirmed(&self, data: Vec<String>) {
         self.claims.permitted.lock().extend(data);
     }
 
     /// Writes the claims and the generations that they issue, if they have changed. After a failure,
     /// the next session tries again.
-    pub(crate) fn persist_claims(&self) {
+    pub fn persist_claims(&self) {
         if self.are_claims_unknown() {
             return;
         }
@@ -163,15 +163,12 @@ impl Volumes {
 
     /// The IDs of the copies that the user has recently removed or replaced.
     #[must_use]
-    pub(crate) fn removed_copies(&self) -> Vec<u64> {
+    pub fn removed_copies(&self) -> Vec<u64> {
         self.claims.current.lock().removed.clone()
     }
 
     /// Fails unless each of these names is unclaimed, or has the stamp of the claimed copy.
-    pub(in crate::host::runtime) fn check_claims(
-        &self,
-        names: &[String],
-    ) -> Result<(), RuntimeError> {
+    pub(in crate::runtime) fn check_claims(&self, names: &[String]) -> Result<(), RuntimeError> {
         let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
@@ -365,10 +362,11 @@ impl Volumes {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::encoding::wire;
+    use skep_base::id::TaskId;
+    use skep_model::service::{Mount, MountKind};
+
     use super::*;
-    use crate::base::id::TaskId;
-    use crate::model::encoding::wire;
-    use crate::model::service::{Mount, MountKind};
 
     #[test]
     fn nothing_is_created_until_damaged_claims_are_sent_again() {

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::MsFlags;
+use skep_model::volume_options::MountOptions;
 
-use crate::host::dns;
-use crate::host::runtime::error::RuntimeError;
-use crate::host::runtime::overlay::unmount;
-use crate::model::volume_options::MountOptions;
+use crate::dns;
+use crate::runtime::error::RuntimeError;
+use crate::runtime::overlay::unmount;
 
 /// Waiting longer for DNS would exceed the timeout of the mount and hide the cause.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -147,8 +147,9 @@ fn resolve(host: &str) -> io::Result<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use skep_model::volume_options::from_text;
+
     use super::*;
-    use crate::model::volume_options::from_text;
 
     fn arguments_of(text: &str) -> Result<(MsFlags, String), String> {
         let resolve = |host: &str| match host {

@@ -20,9 +20,9 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 
 use super::{DATA_DIR, Volumes, has_options, is_empty, remove_tree};
-use crate::host::runtime::copyup::{self, Source};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::rootdir::RootDir;
+use crate::runtime::copyup::{self, Source};
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::rootdir::RootDir;
 
 const FILLED: &str = "filled";
 
@@ -31,7 +31,7 @@ const DEFAULT_ROOT_XATTR: &str = "trusted.skep.default-root";
 
 impl Volumes {
     /// Fills an empty volume with what the image has at `target`.
-    pub(in crate::host::runtime) fn fill(
+    pub(in crate::runtime) fn fill(
         &self,
         name: &str,
         root: &RootDir,
@@ -154,8 +154,9 @@ fn move_into_data(volume_dir: &Path) -> Result<(), RuntimeError> {
 mod tests {
     use std::path::PathBuf;
 
+    use skep_model::service::Labels;
+
     use super::*;
-    use crate::model::service::Labels;
 
     /// A volume `vol`, and an image that has `/data/file`.
     fn setup(name: &str) -> (PathBuf, Volumes, RootDir) {
@@ -190,13 +191,13 @@ mod tests {
         assert_eq!(names(&data), Vec::<String>::new(), "a partial copy is discarded");
         assert_eq!(names(&volumes.root), ["vol"], "the staging directory is removed");
         fs::write(data.join("mine"), "written").unwrap();
-        crate::host::os::tree::remove_tree(&base.join("i/data/d")).unwrap();
+        skep_os::tree::remove_tree(&base.join("i/data/d")).unwrap();
         volumes.fill("vol", &image, "/data").unwrap();
         assert_eq!(
             names(&volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap()),
             ["mine"]
         );
-        crate::host::os::tree::remove_tree(&base).unwrap();
+        skep_os::tree::remove_tree(&base).unwrap();
     }
 
     #[test]
@@ -212,7 +213,7 @@ mod tests {
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
         assert_eq!(names(&volume_dir), [DATA_DIR, "about", "stamp"]);
-        crate::host::os::tree::remove_tree(&base).unwrap();
+        skep_os::tree::remove_tree(&base).unwrap();
     }
 
     #[test]
@@ -224,6 +225,6 @@ mod tests {
         volumes.fill("other", &image, "/data").unwrap();
         assert_eq!(names(&data), ["file"]);
         drop(fill_lock);
-        crate::host::os::tree::remove_tree(&base).unwrap();
+        skep_os::tree::remove_tree(&base).unwrap();
     }
 }

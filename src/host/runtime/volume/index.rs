@@ -2,15 +2,14 @@
 //! them without reading the disk.
 
 use async_channel::{Receiver, Sender};
-
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::model::volume::NodeVolume;
-use crate::model::volume_copy::Stamp;
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
+use skep_model::volume::NodeVolume;
+use skep_model::volume_copy::Stamp;
 
 /// All volumes that are not anonymous.
 #[derive(Debug)]
-pub(crate) struct Index {
+pub struct Index {
     volumes: Mutex<BTreeMap<String, NodeVolume>>,
     binds: Mutex<Vec<NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
@@ -27,13 +26,13 @@ impl Index {
 
     /// The named volumes, sorted by name.
     #[must_use]
-    pub(crate) fn named(&self) -> Vec<NodeVolume> {
+    pub fn named(&self) -> Vec<NodeVolume> {
         self.volumes.lock().values().cloned().collect()
     }
 
     /// The bind sources that have a stamp, sorted by path.
     #[must_use]
-    pub(crate) fn binds(&self) -> Vec<NodeVolume> {
+    pub fn binds(&self) -> Vec<NodeVolume> {
         self.binds.lock().clone()
     }
 
@@ -50,14 +49,14 @@ impl Index {
     }
 
     /// Waits until a named volume is created, changed or removed. Supports one waiter.
-    pub(crate) async fn changed(&self) {
+    pub async fn changed(&self) {
         let received = self.changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
     }
 
     /// Waits for a change that the leader's next decision may depend on: a user has created or
     /// imported a volume, or a volume now keeps an image's path. Supports one waiter.
-    pub(crate) async fn changed_urgently(&self) {
+    pub async fn changed_urgently(&self) {
         let received = self.urgent_changes.1.recv().await;
         debug_assert!(received.is_ok(), "the index owns the sender");
     }
@@ -98,12 +97,12 @@ impl Index {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::TaskId;
+    use skep_model::service::Labels;
     use smol::future::{block_on, poll_once};
 
     use super::{Index, NodeVolume};
-    use crate::base::id::TaskId;
-    use crate::host::runtime::volume::Volumes;
-    use crate::model::service::Labels;
+    use crate::runtime::volume::Volumes;
 
     #[test]
     fn named_volumes_are_listed_and_their_changes_notify() {

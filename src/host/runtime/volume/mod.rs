@@ -9,7 +9,7 @@
 //! deletes such leftovers, and partially created `.NAME` directories.
 
 mod adopt;
-pub(crate) mod archive;
+pub mod archive;
 mod bind;
 mod claims;
 mod driver;
@@ -19,7 +19,7 @@ mod mounter;
 mod options;
 mod origin;
 pub(super) mod size;
-pub(crate) mod snapshot;
+pub mod snapshot;
 mod standby;
 mod transfer;
 
@@ -29,6 +29,19 @@ use std::sync::{Arc, MutexGuard};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_base::sync::Mutex;
+use skep_base::time::Wall;
+use skep_model::local_data::LABEL_IMAGE_PATH;
+use skep_model::local_volume::Volume;
+use skep_model::service::Labels;
+use skep_model::volume_options::MountOptions;
+use skep_os::disk::state_file::{self, StateFileError};
+use skep_os::disk::{Disk as _, HostDisk};
+use skep_os::failpoint::{Point, hit};
+use skep_os::tree;
 
 use self::bind::replaced_edits::ReplacedEdits;
 pub(crate) use self::index::Index;
@@ -39,19 +52,6 @@ use self::transfer::{TRANSFERS_DIR, Transfers};
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::mounts::{normalize_target, require_mounted};
 use super::overlay::create_dir;
-use crate::base::error_chain;
-use crate::base::id::TaskId;
-use crate::base::sync::Mutex;
-use crate::base::time::Wall;
-use crate::host::disk::state_file::{self, StateFileError};
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::os::failpoint::{Point, hit};
-use crate::host::os::tree;
-use crate::model::encoding::wire::Kind;
-use crate::model::local_data::LABEL_IMAGE_PATH;
-use crate::model::local_volume::Volume;
-use crate::model::service::Labels;
-use crate::model::volume_options::MountOptions;
 
 /// The file system's limit on the length of a directory name.
 const NAME_BYTES_MAX: usize = 255;
@@ -182,7 +182,7 @@ impl Volumes {
 
     /// The named volumes, for the node's description.
     #[must_use]
-    pub(crate) const fn index(&self) -> &Index {
+    pub const fn index(&self) -> &Index {
         &self.index
     }
 

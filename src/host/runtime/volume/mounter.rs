@@ -8,20 +8,21 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skep_model::service::Labels;
+use skep_model::volume_options::MountOptions;
+use skep_os::mount_table;
+
 use super::{driver, read_list};
-use crate::host::os::mount_table;
-use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::host::runtime::fs_timeout;
-use crate::host::runtime::mounts::require_mounted;
-use crate::host::runtime::overlay::{create_dir, unmount};
-use crate::model::service::Labels;
-use crate::model::volume_options::MountOptions;
+use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::runtime::fs_timeout;
+use crate::runtime::mounts::require_mounted;
+use crate::runtime::overlay::{create_dir, unmount};
 
 /// The volume mounts of one daemon.
 #[derive(Clone, Debug)]
-pub(in crate::host::runtime) struct Mounter {
-    pub(in crate::host::runtime) data_root: PathBuf,
-    pub(in crate::host::runtime) exec_root: PathBuf,
+pub(in crate::runtime) struct Mounter {
+    pub(in crate::runtime) data_root: PathBuf,
+    pub(in crate::runtime) exec_root: PathBuf,
 }
 
 impl Mounter {

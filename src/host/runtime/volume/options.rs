@@ -8,12 +8,13 @@
 use std::fs;
 use std::path::Path;
 
+use skep_base::encoding::wire::Kind;
+use skep_base::error_chain;
+use skep_model::service::Labels;
+use skep_os::disk::state_file;
+
 use super::{DATA_DIR, failed};
-use crate::base::error_chain;
-use crate::host::disk::state_file;
-use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::model::encoding::wire::Kind;
-use crate::model::service::Labels;
+use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
 
 const FILE: &str = "options";
 const VERSION: u16 = 1;
@@ -60,10 +61,11 @@ pub(super) fn link(volume_dir: &Path, mount_point: &Path) -> Result<(), RuntimeE
 
 #[cfg(test)]
 mod tests {
+    use skep_model::volume_options::from_text;
+
     use super::*;
-    use crate::host::install::stored_level;
-    use crate::host::runtime::volume::Volumes;
-    use crate::model::volume_options::from_text;
+    use crate::install::stored_level;
+    use crate::runtime::volume::Volumes;
 
     #[test]
     fn a_volume_with_options_never_becomes_a_plain_directory() {

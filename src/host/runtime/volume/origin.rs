@@ -1,15 +1,16 @@
 //! Marks the data on which a task starts afresh. `archive::origin` describes the mark.
 
+use skep_archive::origin::renew_if_empty;
+use skep_model::service::Mount;
+
 use super::{Volumes, has_options};
-use crate::archive::origin::renew_if_empty;
-use crate::host::runtime::error::IoContext;
-use crate::host::runtime::fs_timeout;
-use crate::model::service::Mount;
+use crate::runtime::error::IoContext;
+use crate::runtime::fs_timeout;
 
 impl Volumes {
     /// Renews the origin of a task's empty volumes, and of the empty bind sources that it claims and
     /// may write. Call this before the volumes get the image's files. A failure does not stop the task.
-    pub(in crate::host::runtime) fn renew_origins(
+    pub(in crate::runtime) fn renew_origins(
         &self,
         volumes: &[String],
         mounts: &[Mount],

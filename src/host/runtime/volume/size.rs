@@ -4,11 +4,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use crate::base::collections::BTreeSet;
+use skep_base::collections::BTreeSet;
 
 /// The total length of the files below `root`, as Docker counts it: without directories, and each
 /// hard-linked file once. Follows no symbolic link, and skips what it cannot read.
-pub(in crate::host::runtime) fn total_bytes(root: &Path) -> u64 {
+pub(in crate::runtime) fn total_bytes(root: &Path) -> u64 {
     let (mut bytes, mut linked, mut pending) = (0u64, BTreeSet::new(), Vec::new());
     pending.extend(fs::symlink_metadata(root).is_ok_and(|it| it.is_dir()).then(|| root.to_owned()));
     while let Some(directory) = pending.pop() {

@@ -4,23 +4,24 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skep_transfer::rounds::{Applier, Index, Source, Tree, links};
+use skep_transfer::{PassError, Space, Usage};
+
 use super::remove_tree;
-use crate::host::images::Limits;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::IoContext;
-use crate::host::runtime::overlay::create_dir;
-use crate::host::transfer::rounds::{Applier, Index, Source, Tree, links};
-use crate::host::transfer::{PassError, Space, Usage};
+use crate::images::Limits;
+use crate::runtime::Runtime;
+use crate::runtime::error::IoContext;
+use crate::runtime::overlay::create_dir;
 
 /// A longer pause fails the snapshot. The watchdog would end it soon afterwards.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Dropping it deletes the copy. After a crash, the next daemon does.
 #[derive(Debug)]
-pub(crate) struct Snapshot(PathBuf);
+pub struct Snapshot(PathBuf);
 
 impl Runtime {
-    pub(crate) fn snapshot(&self, names: &[String]) -> Result<Snapshot, PassError> {
+    pub fn snapshot(&self, names: &[String]) -> Result<Snapshot, PassError> {
         let (snapshot, root) = (Snapshot(self.volumes.trash_path()), &self.volumes.root);
         let (mut tree, mut copy, mut bytes) = (Tree::default(), Tree::default(), 0_u64);
         for name in names {
@@ -46,7 +47,7 @@ impl Runtime {
 }
 
 impl Snapshot {
-    pub(crate) fn open(&self, name: &str) -> std::io::Result<File> {
+    pub fn open(&self, name: &str) -> std::io::Result<File> {
         File::open(self.0.join(Tree::key(name)))
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 
 impl Volumes {
     /// A store in `root` that mounts nothing.
-    pub(in crate::host::runtime) fn for_test(root: PathBuf) -> Self {
+    pub(in crate::runtime) fn for_test(root: PathBuf) -> Self {
         let mounter = Mounter { data_root: root.join("-data"), exec_root: root.join("-exec") };
         Self::open(root, mounter).unwrap()
     }
@@ -18,7 +18,7 @@ fn metadata_encoding_is_frozen_and_corruption_keeps_the_volume() {
     let metadata =
         VolumeMetadata { labels: Labels::from([("k".into(), "v".into())]), created_us: 300 };
     let bytes =
-        crate::model::encoding::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10)
+        skep_base::encoding::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10)
             .unwrap();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
@@ -135,7 +135,7 @@ fn removal_reports_the_size_of_the_files() {
 fn adoption_after_a_rollback_keeps_both_volumes() {
     let root = std::env::temp_dir().join(format!("skep-volume-adopt-{}", std::process::id()));
     let (volumes, none) = (Volumes::for_test(root.clone()), Labels::new());
-    let tasks = [1, 2].map(|id| TaskId(crate::base::id::Id(id << 120)));
+    let tasks = [1, 2].map(|id| TaskId(skep_base::id::Id(id << 120)));
     for (task, content) in tasks.into_iter().zip(["first", "second"]) {
         let data = volumes.ensure(&Volumes::anonymous_name(task, "/data"), &none, &none).unwrap();
         std::fs::write(data.join("file"), content).unwrap();

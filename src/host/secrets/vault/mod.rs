@@ -17,19 +17,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::wire::Kind;
+use skep_base::sync::Mutex;
+use skep_model::node::Role;
+use skep_model::security::unlock_key::UnlockKey;
+use skep_os::disk::LogKey;
+use skep_os::disk::key;
+use skep_os::disk::key::KeyError;
+use skep_os::disk::layout::DataRoot;
+use skep_os::disk::sealed::{Sealed, Secret};
+use skep_os::disk::state_file;
+use skep_os::disk::state_file::StateFileError;
 
-use crate::base::sync::Mutex;
-use crate::host::disk::LogKey;
-use crate::host::disk::key;
-use crate::host::disk::key::KeyError;
-use crate::host::disk::layout::DataRoot;
-use crate::host::disk::sealed::{Sealed, Secret};
-use crate::host::disk::state_file;
-use crate::host::disk::state_file::StateFileError;
-use crate::host::pki::{Credentials, CredentialsError};
-use crate::model::encoding::wire::Kind;
-use crate::model::node::Role;
-use crate::model::security::unlock_key::UnlockKey;
+use crate::pki::{Credentials, CredentialsError};
 
 const VERSION: u16 = 1;
 
@@ -52,7 +52,7 @@ enum VaultFile {
 
 /// Why keys cannot be read or persisted.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum VaultError {
+pub enum VaultError {
     /// The vault's own file.
     #[error("cannot access this node's key vault")]
     StateFile(#[from] StateFileError),
@@ -66,7 +66,7 @@ pub(crate) enum VaultError {
 
 /// The state of the vault at startup.
 #[derive(Debug)]
-pub(crate) enum VaultStatus {
+pub enum VaultStatus {
     /// Its keys can be read.
     Open(Vault),
     /// The unlock key is needed.
@@ -83,7 +83,7 @@ pub struct Locked {
 
 /// How the autolock setting changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AutolockChange {
+pub enum AutolockChange {
     /// Unchanged.
     Unchanged,
     /// The node will need its key after a restart.
@@ -96,7 +96,7 @@ pub(crate) enum AutolockChange {
 
 /// An unlocked vault. Clones share state.
 #[derive(Clone, Debug)]
-pub(crate) struct Vault {
+pub struct Vault {
     data: DataRoot,
     state: Arc<Mutex<State>>,
 }
@@ -127,7 +127,7 @@ fn path(data: &DataRoot) -> PathBuf {
 ///
 /// # Errors
 /// When the file cannot be removed.
-pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
+pub fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&path(data))
 }
 
@@ -137,7 +137,7 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be read.
-    pub(crate) fn load(data: &DataRoot) -> Result<VaultStatus, VaultError> {
+    pub fn load(data: &DataRoot) -> Result<VaultStatus, VaultError> {
         let open = |state| {
             VaultStatus::Open(Self { data: data.clone(), state: Arc::new(Mutex::new(state)) })
         };
@@ -177,7 +177,7 @@ impl Vault {
     ///
     /// # Errors
     /// If a file cannot be written. The next call completes the remaining steps.
-    pub(crate) fn set_autolock(
+    pub fn set_autolock(
         &self,
         version: u64,
         key: Option<&UnlockKey>,
@@ -215,7 +215,7 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Self::set_autolock`].
-    pub(crate) fn finish_transition(&self) -> Result<(), VaultError> {
+    pub fn finish_transition(&self) -> Result<(), VaultError> {
         let mut state = self.state.lock();
         if state.transition_pending { self.reseal_keys(&mut state) } else { Ok(()) }
     }
@@ -237,7 +237,7 @@ impl Vault {
     ///
     /// # Errors
     /// When a file cannot be written; then the node needs its key after a restart.
-    pub(crate) fn disable_after_demotion(&self) -> Result<(), VaultError> {
+    pub fn disable_after_demotion(&self) -> Result<(), VaultError> {
         let mut state = self.state.lock();
         // The node may have been promoted again by now.
         Credentials::reseal(self.data.path(), state.secret.as_ref(), false)?;
@@ -250,7 +250,7 @@ impl Vault {
     ///
     /// # Errors
     /// When it cannot be read or written.
-    pub(crate) fn log_key(&self) -> Result<LogKey, VaultError> {
+    pub fn log_key(&self) -> Result<LogKey, VaultError> {
         let state = self.state.lock();
         let seal = state.sealing_secret().is_some();
         Ok(key::open_key(&self.data.raft(), state.secret.as_ref(), seal)?)
@@ -260,7 +260,7 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Credentials::read`].
-    pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CredentialsError> {
+    pub fn credentials(&self) -> Result<Option<Credentials>, CredentialsError> {
         Credentials::read(self.data.path(), self.state.lock().secret.as_ref())
     }
 
@@ -268,15 +268,12 @@ impl Vault {
     ///
     /// # Errors
     /// As [`Credentials::write`].
-    pub(crate) fn persist_credentials(
-        &self,
-        credentials: &Credentials,
-    ) -> Result<(), CredentialsError> {
+    pub fn persist_credentials(&self, credentials: &Credentials) -> Result<(), CredentialsError> {
         credentials.write(self.data.path(), self.state.lock().sealing_secret())
     }
 
     /// Waits for what [`Vault::persist_credentials`] writes in another thread.
-    pub(crate) fn wait_for_writes(&self) {
+    pub fn wait_for_writes(&self) {
         drop(self.state.lock());
     }
 }
@@ -284,7 +281,7 @@ impl Vault {
 impl Locked {
     /// Unlocks the vault if `key` is the latest unlock key.
     #[must_use]
-    pub(crate) fn unlock(&self, key: &UnlockKey) -> Option<Vault> {
+    pub fn unlock(&self, key: &UnlockKey) -> Option<Vault> {
         let decrypted = Secret::new(key.0).open(PURPOSE, b"", &self.secret)?;
         let secret = Some(Secret::new(decrypted.try_into().ok()?));
         let (version, key) = (self.version, Some(key.clone()));

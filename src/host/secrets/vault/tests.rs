@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+
 use super::*;
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::host::pki::{Authority, NodeKey, SigningRequest};
-use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use crate::pki::{Authority, NodeKey, SigningRequest};
 
 /// A manager's data root with a log's key and a certificate.
 struct TestRoot {

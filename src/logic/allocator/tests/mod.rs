@@ -3,26 +3,26 @@
 mod property;
 
 use proptest::prelude::*;
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NetworkId, ServiceId, TaskId};
+use skep_model::entry::{Change, Entry};
+use skep_model::network::{GWBRIDGE, Network};
+use skep_model::object::{Object, ObjectId};
+use skep_model::service::{
+    EndpointMode, NetworkAttachment, Port, Protocol, PublishMode, Service, ServiceSpec,
+};
 
 use super::{
     AddressError, AddressPicker, DYNAMIC_PORTS, INGRESS, PortError, addresses, network_for, ports,
     vips,
 };
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NetworkId, ServiceId, TaskId};
-use crate::logic::fixture;
-use crate::logic::store::Store;
-use crate::logic::worker::EPHEMERAL_PORTS;
-use crate::model::entry::{Change, Entry};
-use crate::model::network::{GWBRIDGE, Network};
-use crate::model::object::{Object, ObjectId};
-use crate::model::service::{
-    EndpointMode, NetworkAttachment, Port, Protocol, PublishMode, Service, ServiceSpec,
-};
+use crate::fixture;
+use crate::store::Store;
+use crate::worker::EPHEMERAL_PORTS;
 
 fn write(store: &mut Store, change: Change) {
-    let request = crate::logic::store::INTERNAL_REQUEST;
-    let (time, preconditions) = (crate::base::time::Wall(1), Vec::new());
+    let request = crate::store::INTERNAL_REQUEST;
+    let (time, preconditions) = (skep_base::time::Wall(1), Vec::new());
     let entry = Entry { request, time, preconditions, changes: vec![change] };
     store.apply(store.index() + 1, &entry);
 }
@@ -286,7 +286,7 @@ fn internal_only_task_gets_no_outbound_address() {
 
 #[test]
 fn addresses_come_from_the_networks_range_and_never_are_its_gateway() {
-    let subnet = |text: &str| text.parse::<crate::model::network::Subnet>().unwrap();
+    let subnet = |text: &str| text.parse::<skep_model::network::Subnet>().unwrap();
     let network = Network {
         subnet: subnet("10.0.0.0/24"),
         range: Some(subnet("10.0.0.4/30")),
@@ -312,7 +312,7 @@ fn same_port_on_two_addresses_needs_the_same_target() {
         |last: u8, target| Port { host_ip: Some([192, 0, 2, last].into()), ..ingress(80, target) };
     let host = Port { mode: PublishMode::Host, ..on(2, 81) };
     let udp = Port { protocol: Protocol::Udp, ..on(2, 81) };
-    let client = Port { source: crate::model::protocol::route::Source::Client, ..on(2, 80) };
+    let client = Port { source: skep_model::protocol::route::Source::Client, ..on(2, 80) };
     for (other, is_valid) in
         [(on(2, 80), true), (host, true), (udp, true), (on(2, 81), false), (client, false)]
     {

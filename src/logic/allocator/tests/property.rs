@@ -4,22 +4,22 @@
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Time, Wall};
+use skep_model::entry::{Change, Entry};
+use skep_model::network::GWBRIDGE;
+use skep_model::node::NodeState;
+use skep_model::object::{Object, ObjectId};
+use skep_model::service::{EndpointMode, Mode, NetworkAttachment, PublishMode};
+use skep_model::task::{Address, Task, TaskState};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Time, Wall};
-use crate::logic::allocator::INGRESS;
-use crate::logic::fixture;
-use crate::logic::orchestrator::{ServiceState, Transaction, reconcile, remove_all, status};
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::{INTERNAL_REQUEST, Lease, Store};
-use crate::model::entry::{Change, Entry};
-use crate::model::network::GWBRIDGE;
-use crate::model::node::NodeState;
-use crate::model::object::{Object, ObjectId};
-use crate::model::service::{EndpointMode, Mode, NetworkAttachment, PublishMode};
-use crate::model::task::{Address, Task, TaskState};
+use crate::allocator::INGRESS;
+use crate::fixture;
+use crate::orchestrator::{ServiceState, Transaction, reconcile, remove_all, status};
+use crate::scheduler::NodeTable;
+use crate::store::{INTERNAL_REQUEST, Lease, Store};
 
 const NETWORKS: u128 = 4;
 

@@ -4,22 +4,23 @@
 //! nodes or on a network file system. A path that a service already claims is not examined again. A
 //! bind that overlaps a claimed one is claimed too, even if it is read-only.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::engine::deploy::DeployPlan;
+use skep_model::engine::volume::{
+    BindClaim, KIND_BROKEN_LINK, KIND_DEVICE, KIND_FILE, KIND_SOCKET,
+};
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{DataLabels, overlaps};
+use skep_model::volume::{LABEL_PINNED, argument, is_bind};
+use skep_model::volume_copy::{LEVEL, Mismatch};
+
 use super::Planner;
 use super::configuration::Delivery;
 use super::find::Found;
 use super::place::Placement;
 use super::service::{Planned, Source};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::restore::hold_reason;
-use crate::model::engine::deploy::DeployPlan;
-use crate::model::engine::volume::{
-    BindClaim, KIND_BROKEN_LINK, KIND_DEVICE, KIND_FILE, KIND_SOCKET,
-};
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{DataLabels, overlaps};
-use crate::model::volume::{LABEL_PINNED, argument, is_bind};
-use crate::model::volume_copy::{LEVEL, Mismatch};
+use crate::restore::hold_reason;
 
 impl Planner<'_> {
     /// The host paths that each service claims, sorted.

@@ -1,11 +1,12 @@
 //! Reports changes that separate a service from data which it has claimed.
 
+use skep_model::local_data::{parse_volume_name, path_volume_name};
+use skep_model::volume::{LABEL_PINNED, describe, is_bind, is_node_local};
+
 use super::service::{Definition, Planned, Source};
 use super::{Planner, pins};
-use crate::logic::data::locate::own_claim;
-use crate::logic::data::named_mounts;
-use crate::model::local_data::{parse_volume_name, path_volume_name};
-use crate::model::volume::{LABEL_PINNED, describe, is_bind, is_node_local};
+use crate::data::locate::own_claim;
+use crate::data::named_mounts;
 
 impl Planner<'_> {
     pub(super) fn check_changes(&self, service: &Planned<'_>) {

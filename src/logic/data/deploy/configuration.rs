@@ -1,20 +1,21 @@
 //! Keeps the configuration of a service current while it runs away from its project folder.
 //!
 //! A relative bind to which no service writes data is configuration. The project folder has its
-//! original, and the deploy copies the folder's [edits](crate::model::edits) to the service's node.
+//! original, and the deploy copies the folder's [edits](skep_model::edits) to the service's node.
 //! Other binds are copied only once, for a service that cannot run beside the folder.
+
+use skep_base::id::NodeId;
+use skep_model::edits::{self, Edits};
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::{contains, overlaps};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::argument;
+use skep_model::volume_copy::BIND_LEVEL;
 
 use super::Planner;
 use super::find::Found;
 use super::service::Planned;
-use crate::base::id::NodeId;
-use crate::logic::data::writes_data_to;
-use crate::model::edits::{self, Edits};
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::{contains, overlaps};
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::argument;
-use crate::model::volume_copy::BIND_LEVEL;
+use crate::data::writes_data_to;
 
 /// What a deploy does about a relative bind whose service runs on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

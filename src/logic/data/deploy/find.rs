@@ -1,18 +1,19 @@
 //! Finds the nodes that have one volume or bind source of a service, and refuses to guess.
 
+use skep_base::id::NodeId;
+use skep_model::engine::volume::DataStamp;
+use skep_model::local_data::{contains, overlaps};
+use skep_model::standby::explain_detached;
+use skep_model::task::TaskState;
+use skep_model::volume::{Claim, argument, describe, is_bind};
+use skep_model::volume_copy::{LEVEL, Stamp};
+
 use super::place::Placement;
 use super::service::{Definition, Planned};
 use super::{Planner, pins};
-use crate::base::id::NodeId;
-use crate::logic::data::group::{all_slots, is_finished_run};
-use crate::logic::data::locate::{followed_claim, keep_newest};
-use crate::logic::data::{has_started, local_data, sample_task};
-use crate::model::engine::volume::DataStamp;
-use crate::model::local_data::{contains, overlaps};
-use crate::model::standby::explain_detached;
-use crate::model::task::TaskState;
-use crate::model::volume::{Claim, argument, describe, is_bind};
-use crate::model::volume_copy::{LEVEL, Stamp};
+use crate::data::group::{all_slots, is_finished_run};
+use crate::data::locate::{followed_claim, keep_newest};
+use crate::data::{has_started, local_data, sample_task};
 
 pub(super) struct Found<'a> {
     pub service: &'a Planned<'a>,

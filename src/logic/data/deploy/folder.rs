@@ -1,15 +1,16 @@
 //! Reports what the user has done in a project's folder if it would have no effect: files that the
 //! service does not use, and a rename that has left data behind.
 
+use skep_base::id::NodeId;
+use skep_model::compose_labels::project_and_service;
+use skep_model::engine::volume::DataStatus;
+use skep_model::kind::ServiceKind;
+use skep_model::project_record::Folder;
+use skep_model::volume::{argument, is_bind};
+
 use super::Planner;
 use super::find::Found;
 use super::service::Planned;
-use crate::base::id::NodeId;
-use crate::model::compose_labels::project_and_service;
-use crate::model::engine::volume::DataStatus;
-use crate::model::kind::ServiceKind;
-use crate::model::project_record::Folder;
-use crate::model::volume::{argument, is_bind};
 
 impl Planner<'_> {
     /// Reports this node's files at a path whose data is on `node`. An unpacked backup refuses the

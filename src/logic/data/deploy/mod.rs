@@ -24,16 +24,17 @@ mod writers;
 
 use std::cell::RefCell;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::DataLabels;
+use skep_model::service::ServiceSpec;
+
 use self::place::Placement;
 use self::service::{Definition, Planned, Source};
 use super::Catalog;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::logic::allocator::subnets;
-use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::DataLabels;
-use crate::model::service::ServiceSpec;
+use crate::allocator::subnets;
 
 /// What the nodes have at a host path or in a volume. A node that cannot be asked is absent.
 pub type Statuses = BTreeMap<NodeId, DataStatus>;

@@ -1,11 +1,12 @@
 //! Reports mounts that will not have the data that the user expects.
 
+use skep_model::host_path::{is_file_name, may_hold_data};
+use skep_model::local_data::contains;
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::LEVEL;
+
 use super::Planner;
 use super::service::{Planned, Source};
-use crate::model::host_path::{is_file_name, may_hold_data};
-use crate::model::local_data::contains;
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::LEVEL;
 
 impl Planner<'_> {
     pub(super) fn check_mounts(&self, service: &Planned<'_>) {

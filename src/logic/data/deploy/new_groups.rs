@@ -7,17 +7,18 @@
 
 use std::cmp::Reverse;
 
+use skep_base::id::NodeId;
+use skep_model::kind::ServiceKind;
+use skep_model::local_data::LABEL_PREFERRED_NODE;
+use skep_model::project_record::LEVEL as PROJECT_LEVEL;
+use skep_model::service::HOST_GATEWAY;
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::BIND_LEVEL;
+
 use super::Planner;
 use super::find::Found;
 use super::place::Placement;
 use super::service::Planned;
-use crate::base::id::NodeId;
-use crate::model::kind::ServiceKind;
-use crate::model::local_data::LABEL_PREFERRED_NODE;
-use crate::model::project_record::LEVEL as PROJECT_LEVEL;
-use crate::model::service::HOST_GATEWAY;
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::BIND_LEVEL;
 
 impl Placement<'_> {
     fn is_open(&self) -> bool {

@@ -1,13 +1,14 @@
 //! Pins services to a node with a constraint, while the cluster's managers may not know the claims
 //! on binds. The first deploy at their feature level removes the pins, except from global services.
 
+use skep_base::id::NodeId;
+use skep_model::local_data::LABEL_PINNED_NODE;
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::LEVEL;
+
 use super::Planner;
 use super::place::Placement;
 use super::service::{Definition, Planned};
-use crate::base::id::NodeId;
-use crate::model::local_data::LABEL_PINNED_NODE;
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::LEVEL;
 
 /// The node to which an earlier deploy pinned the service.
 pub(super) fn of(service: &Definition<'_>) -> Option<NodeId> {

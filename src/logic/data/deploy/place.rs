@@ -1,18 +1,19 @@
 //! Finds the node of each group, or refuses the deploy if no node has all of its data.
 
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_base::id::NodeId;
+use skep_model::local_data::{DataLabels, LABEL_MOVES, LABEL_PREFERRED_NODE};
+use skep_model::name::Name;
+use skep_model::task::Task;
+use skep_model::volume::{argument, describe, is_bind};
+use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
+
 use super::Planner;
 use super::find::Found;
 use super::service::Planned;
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::base::id::NodeId;
-use crate::logic::data::Group;
-use crate::logic::data::locate::{followed_claim, own_claim};
-use crate::model::local_data::{DataLabels, LABEL_MOVES, LABEL_PREFERRED_NODE};
-use crate::model::name::Name;
-use crate::model::task::Task;
-use crate::model::volume::{argument, describe, is_bind};
-use crate::model::volume_copy::{BIND_LEVEL, LEVEL};
+use crate::data::Group;
+use crate::data::locate::{followed_claim, own_claim};
 
 /// Services of the file that run on one node.
 pub(super) struct Placement<'a> {

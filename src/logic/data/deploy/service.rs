@@ -3,19 +3,20 @@
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::base::id::{NodeId, ServiceId};
-use crate::logic::data::group::{Member, all_slots};
-use crate::logic::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
-use crate::logic::scheduler::meets_constraints;
-use crate::model::engine::deploy::{MountContext, ServiceDataPlan};
-use crate::model::host_path::{is_configuration_file, may_hold_data};
-use crate::model::kind::ServiceKind;
-use crate::model::local_data::DataLabels;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
-use crate::model::task::Task;
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_base::id::{NodeId, ServiceId};
+use skep_model::engine::deploy::{MountContext, ServiceDataPlan};
+use skep_model::host_path::{is_configuration_file, may_hold_data};
+use skep_model::kind::ServiceKind;
+use skep_model::local_data::DataLabels;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
+use skep_model::task::Task;
+
+use crate::data::group::{Member, all_slots};
+use crate::data::{Catalog, NamedMount, image_volumes, named_mounts, sample_task};
+use crate::scheduler::meets_constraints;
 
 /// Named volumes are local to a service in this mode, unless their options say otherwise.
 const SINGLE: Mode = Mode::Replicated { replicas: 1 };

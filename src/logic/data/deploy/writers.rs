@@ -5,16 +5,17 @@
 //! if the service has another name and command, as a backup job has. It also only warns of an
 //! absolute bind beside separate data, such as a common download directory, and for `skep run`.
 
+use skep_base::id::NodeId;
+use skep_model::host_path::may_hold_data;
+use skep_model::image::reference::Reference;
+use skep_model::local_data::{LABEL_NAMESPACE, overlaps, parse_volume_name};
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::{Mode, ServiceSpec};
+use skep_model::volume::{LABEL_SHAREABLE, describe, is_bind};
+
 use super::service::{Definition, Planned, Source};
 use super::{Planner, pins};
-use crate::base::id::NodeId;
-use crate::logic::data::locate::own_claim;
-use crate::model::host_path::may_hold_data;
-use crate::model::image::reference::Reference;
-use crate::model::local_data::{LABEL_NAMESPACE, overlaps, parse_volume_name};
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::{Mode, ServiceSpec};
-use crate::model::volume::{LABEL_SHAREABLE, describe, is_bind};
+use crate::data::locate::own_claim;
 
 impl Planner<'_> {
     pub(super) fn check_writers(&self, service: &Planned<'_>) {

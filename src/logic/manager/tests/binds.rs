@@ -1,19 +1,20 @@
 //! Bind sources have the rules of volumes, and a standby follows what its group mounts.
 
+use skep_base::id::NodeId;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::node::NodeState;
+use skep_model::service::Mode;
+use skep_model::service::{Device, ServiceSpec};
+use skep_model::standby::{Freshness, Goal, StandbyCommand};
+use skep_model::volume_copy::{BIND_LEVEL, Stamp};
+use skep_model::volume_move::Phase;
+
 use super::local_data::{copy, with_bind};
 use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::logic::data::Catalog;
-use crate::logic::manager::io::Command;
-use crate::logic::restore::takeover::{self, Presence};
-use crate::logic::standby::plan::Plan;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::node::NodeState;
-use crate::model::service::Mode;
-use crate::model::service::{Device, ServiceSpec};
-use crate::model::standby::{Freshness, Goal, StandbyCommand};
-use crate::model::volume_copy::{BIND_LEVEL, Stamp};
-use crate::model::volume_move::Phase;
+use crate::data::Catalog;
+use crate::manager::io::Command;
+use crate::restore::takeover::{self, Presence};
+use crate::standby::plan::Plan;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data` and a bind, both of generation 1.

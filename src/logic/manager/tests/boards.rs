@@ -1,14 +1,15 @@
 //! Tests of services beside a board that is late or short of memory.
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::NodeId;
+use skep_base::time::Time;
+use skep_model::load::NodeLoad;
+use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::node::{Availability, NodeState};
+use skep_model::task::TaskState;
+
 use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::base::time::Time;
-use crate::logic::manager::io::Input;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::load::NodeLoad;
-use crate::model::local_data::LABEL_NAMESPACE;
-use crate::model::node::{Availability, NodeState};
-use crate::model::task::TaskState;
+use crate::manager::io::Input;
 
 const PI1: NodeId = NodeId::new(1);
 

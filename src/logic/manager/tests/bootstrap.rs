@@ -1,22 +1,23 @@
 //! Tests of bootstrap, forced recovery from lost quorum, epochs and leadership transfer.
 
-use crate::base::id::{ClusterId, Id, NodeId, RequestId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Command, CommandError, Config, Input, Output, Reply, Report};
-use crate::logic::orchestrator::status;
-use crate::logic::raft::io::{Body, Entry, Message, Payload, Recovered, Timing, Write};
-use crate::logic::{codec, fixture};
-use crate::model::cluster::BootstrapOptions;
-use crate::model::encoding::wire::HardState;
-use crate::model::entry::{self, Change};
-use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
-use crate::model::object::Object;
-use crate::model::task::TaskState;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{ClusterId, Id, NodeId, RequestId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::cluster::BootstrapOptions;
+use skep_model::entry::{self, Change};
+use skep_model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
+use skep_model::object::Object;
+use skep_model::task::TaskState;
+use skep_raft::io::{Body, Entry, Message, Payload, Recovered, Timing, Write};
+
+use crate::manager::Manager;
+use crate::manager::io::{Command, CommandError, Config, Input, Output, Reply, Report};
+use crate::orchestrator::status;
+use crate::{codec, fixture};
 
 pub(super) const LOCAL_ID: u128 = 7;
 
-pub(in crate::logic::manager) fn config() -> Config {
+pub(in crate::manager) fn config() -> Config {
     Config {
         node: NodeId::new(LOCAL_ID),
         cluster: ClusterId::new(1),

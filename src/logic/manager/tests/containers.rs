@@ -1,15 +1,16 @@
 //! Containers that outlive their tasks, on a manager with three workers.
 
+use skep_base::id::TaskId;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE, mark_recreated};
+use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
+use skep_model::node::Availability;
+use skep_model::service::{Mode, PublishMode, RestartCondition};
+use skep_model::task::{Task, TaskState, TaskStatus};
+
 use super::volume_moves::Swarm;
-use crate::base::id::TaskId;
-use crate::logic::fixture;
-use crate::logic::manager::io::{Command, Input, Report};
-use crate::logic::orchestrator::status;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE, mark_recreated};
-use crate::model::container::{ContainerStanding, LEVEL, ReplicaCommand};
-use crate::model::node::Availability;
-use crate::model::service::{Mode, PublishMode, RestartCondition};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::fixture;
+use crate::manager::io::{Command, Input, Report};
+use crate::orchestrator::status;
 
 impl Swarm {
     fn with_project(level: u32, mode: Mode, condition: RestartCondition) -> Self {

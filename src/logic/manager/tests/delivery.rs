@@ -1,21 +1,22 @@
 //! What the dispatcher sends of secrets, configs and registry credentials, and to whom.
 
-use crate::base::id::{ConfigId, NodeId, SecretId};
-use crate::logic::fixture;
-use crate::logic::manager::dispatch::Dispatch;
-use crate::logic::manager::io::Output;
-use crate::logic::manager::report::Reports;
-use crate::logic::store::Store;
-use crate::model::entry::Change;
-use crate::model::fixture as sample;
-use crate::model::object::Object;
-use crate::model::payload::{Config, SECRET_BYTES_MAX, Secret};
-use crate::model::protocol::delivery::{Delivery, Key};
-use crate::model::resource::Resource;
-use crate::model::security::registry_auth;
-use crate::model::security::unlock_key;
-use crate::model::security::unlock_key::{Autolock, UnlockKey};
-use crate::model::task::{Task, TaskState};
+use skep_base::id::{ConfigId, NodeId, SecretId};
+use skep_model::entry::Change;
+use skep_model::fixture as sample;
+use skep_model::object::Object;
+use skep_model::payload::{Config, SECRET_BYTES_MAX, Secret};
+use skep_model::protocol::delivery::{Delivery, Key};
+use skep_model::resource::Resource;
+use skep_model::security::registry_auth;
+use skep_model::security::unlock_key;
+use skep_model::security::unlock_key::{Autolock, UnlockKey};
+use skep_model::task::{Task, TaskState};
+
+use crate::fixture;
+use crate::manager::dispatch::Dispatch;
+use crate::manager::io::Output;
+use crate::manager::report::Reports;
+use crate::store::Store;
 
 const NODE: NodeId = NodeId::new(1);
 
@@ -40,7 +41,7 @@ impl Leader {
 
     fn commit(&mut self, change: Change) -> Option<Delivery> {
         let mut entry = sample::entry(sample::objects());
-        entry.request = crate::logic::store::INTERNAL_REQUEST;
+        entry.request = crate::store::INTERNAL_REQUEST;
         (entry.preconditions, entry.changes) = (Vec::new(), vec![change]);
         let applied = self.store.apply(self.store.index() + 1, &entry);
         applied.effects.iter().for_each(|effect| self.dispatch.on_commit(effect));
@@ -82,7 +83,7 @@ fn secret(id: u128, bytes: usize) -> Object {
 
 fn resource(id: u128, kind: &str, name: &str, payload: &[u8]) -> Object {
     let (kind, name, payload) = (kind.to_owned(), name.to_owned(), payload.to_vec());
-    let (id, (meta, labels)) = (crate::base::id::ResourceId::new(id), Default::default());
+    let (id, (meta, labels)) = (skep_base::id::ResourceId::new(id), Default::default());
     Object::Resource(Box::new(Resource { id, meta, kind, name, labels, payload }))
 }
 

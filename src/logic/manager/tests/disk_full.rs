@@ -2,25 +2,26 @@
 
 use std::sync::Arc;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{NodeId, RequestId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::dispatcher::{self, Dispatcher};
+use skep_model::name::Name;
+use skep_model::node::{NodeDescription, NodeState, Role};
+use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::service::PublishMode;
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_raft::io::{Recovered, Ticket, Write};
+
 use super::bootstrap as bootstrap_tests;
-use crate::base::id::{NodeId, RequestId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::Manager;
-use crate::logic::manager::io::{Adopted, Command, Input, Output, Report};
-use crate::logic::manager::maintenance::ABANDONED_JOIN_TIMEOUT;
-use crate::logic::manager::write::STATE_BYTES_MAX;
-use crate::logic::mesh::RecordKey;
-use crate::logic::orchestrator::{ORPHAN_AFTER, status};
-use crate::logic::raft::io::{Recovered, Ticket, Write};
-use crate::logic::restore::FenceRecord;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::dispatcher::{self, Dispatcher};
-use crate::model::name::Name;
-use crate::model::node::{NodeDescription, NodeState, Role};
-use crate::model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
-use crate::model::service::PublishMode;
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::fixture;
+use crate::manager::Manager;
+use crate::manager::io::{Adopted, Command, Input, Output, Report};
+use crate::manager::maintenance::ABANDONED_JOIN_TIMEOUT;
+use crate::manager::write::STATE_BYTES_MAX;
+use crate::mesh::RecordKey;
+use crate::orchestrator::{ORPHAN_AFTER, status};
+use crate::restore::FenceRecord;
 
 const WORKER: NodeId = NodeId::new(8);
 
@@ -224,7 +225,7 @@ fn a_node_with_a_backoff_is_down_at_once_and_evicted_later() {
         assert_eq!(harness.manager.node_state(WORKER), NodeState::Down);
         if !restarts && !shuts_down {
             assert_eq!(harness.desired_count("web"), 1);
-            harness.now = harness.now + crate::logic::failover::BACKOFF_MIN;
+            harness.now = harness.now + crate::failover::BACKOFF_MIN;
             assert_eq!(harness.manager.deadline(), Some(harness.now));
             harness.step(Input::Tick);
         }

@@ -2,14 +2,15 @@
 
 use std::collections::VecDeque;
 
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_raft::io::{Entry, Recovered};
+
 use super::bootstrap::{config, three_manager_log};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::{Command, CommandError, Input, Output, Reply};
-use crate::logic::manager::{Config, Manager};
-use crate::logic::raft::io::{Entry, Recovered};
-use crate::model::encoding::wire::HardState;
+use crate::fixture;
+use crate::manager::io::{Command, CommandError, Input, Output, Reply};
+use crate::manager::{Config, Manager};
 
 /// The managers and their queued inputs.
 struct TestCluster {

@@ -1,20 +1,22 @@
 //! Tests of mixed-release clusters: when the feature level rises, and how older nodes are handled.
 
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{NodeId, RequestId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::entry::Change;
+use skep_model::node::{NodeDescription, NodeSpec, Role};
+use skep_model::object::Object;
+use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition};
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_raft::io::{Body, Message, Payload, Recovered};
+
 use super::bootstrap::{Harness, LOCAL_ID, config};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::codec;
-use crate::logic::fixture;
-use crate::logic::manager::feature_level::RAISE_AFTER;
-use crate::logic::manager::io::{Command, Config, Input, Output, Report};
-use crate::logic::manager::{Manager, RecoverError, TooOld};
-use crate::logic::raft::io::{Body, Message, Payload, Recovered};
-use crate::model::encoding::wire::HardState;
-use crate::model::entry::Change;
-use crate::model::node::{NodeDescription, NodeSpec, Role};
-use crate::model::object::Object;
-use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition};
-use crate::model::task::{Task, TaskState, TaskStatus};
+use crate::codec;
+use crate::fixture;
+use crate::manager::feature_level::RAISE_AFTER;
+use crate::manager::io::{Command, Config, Input, Output, Report};
+use crate::manager::recover::RecoverError;
+use crate::manager::{Manager, TooOld};
 
 const WORKER: NodeId = NodeId::new(10);
 
@@ -330,7 +332,7 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
     let mut harness = Harness::raised();
     harness.add_worker(2);
     let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
-    let payload = crate::logic::manager::io::Payload {
+    let payload = crate::manager::io::Payload {
         name,
         labels,
         data,
@@ -350,12 +352,12 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
         refused.contains("setting of feature level 3, but the swarm is at level 2"),
         "{refused}"
     );
-    let forwarded = crate::logic::manager::wire::ForwardedCommand {
+    let forwarded = crate::manager::wire::ForwardedCommand {
         request: RequestId::new(1),
         command: command.clone(),
     };
     assert!(
-        crate::logic::manager::wire::encode_command(&forwarded, 2).is_err(),
+        crate::manager::wire::encode_command(&forwarded, 2).is_err(),
         "an older leader would accept it"
     );
 

@@ -2,17 +2,18 @@
 
 use std::net::Ipv4Addr;
 
-use crate::base::id::{NodeId, RequestId};
-use crate::logic::fixture;
-use crate::logic::manager::io::Command;
-use crate::logic::manager::wire::{self, ForwardedCommand};
-use crate::logic::mesh::{FloatingIpRecord, MeshRecord, NodeAccess, RecordKey, Update};
-use crate::model::cluster::Cluster;
-use crate::model::encoding::schema;
-use crate::model::floating_ip::{FloatingIp, ProbeReport, Usage};
-use crate::model::network::Subnet;
-use crate::model::protocol::peer::Message;
-use crate::model::protocol::route::{FloatingIpRoute, OverlayRoute};
+use skep_base::encoding::schema;
+use skep_base::id::{NodeId, RequestId};
+use skep_model::cluster::Cluster;
+use skep_model::floating_ip::{FloatingIp, ProbeReport, Usage};
+use skep_model::network::Subnet;
+use skep_model::protocol::peer::Message;
+use skep_model::protocol::route::{FloatingIpRoute, OverlayRoute};
+
+use crate::fixture;
+use crate::manager::io::Command;
+use crate::manager::wire::{self, ForwardedCommand};
+use crate::mesh::{FloatingIpRecord, MeshRecord, NodeAccess, RecordKey, Update};
 
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 50);
 const SUBNET: Subnet = Subnet { base: Ipv4Addr::new(192, 168, 1, 0), prefix: 24 };
@@ -55,7 +56,7 @@ fn level_6_formats() {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{name} {hex}\n")
     });
-    expect_test::expect_file!["../../../../../tests/data/wire/floating-level-6.txt"]
+    expect_test::expect_file!["../../../../tests/data/wire/floating-level-6.txt"]
         .assert_eq(&lines.concat());
 }
 

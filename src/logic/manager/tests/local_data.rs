@@ -1,20 +1,21 @@
 //! Tests of claims on a manager with three workers, pi1 to pi3: copies and their identity, bind
 //! sources, groups, and the volumes that images declare.
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::NodeId;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
+use skep_model::node::{Availability, NodeSpec, NodeState};
+use skep_model::service::sharing::Share;
+use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
+use skep_model::task::{TaskState, TaskStatus};
+use skep_model::volume::{ClaimCommand, NodeVolume};
+use skep_model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
+use skep_model::volume_move::{MoveCommand, Phase};
+
 use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::logic::fixture;
-use crate::logic::manager::io::{Command, Input, Report};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
-use crate::model::node::{Availability, NodeSpec, NodeState};
-use crate::model::service::sharing::Share;
-use crate::model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
-use crate::model::task::{TaskState, TaskStatus};
-use crate::model::volume::{ClaimCommand, NodeVolume};
-use crate::model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
-use crate::model::volume_move::{MoveCommand, Phase};
+use crate::fixture;
+use crate::manager::io::{Command, Input, Report};
 
 pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };
@@ -33,7 +34,7 @@ impl Swarm {
 
     /// The same with the volume `wal`, copy 12, and the claimed bind source `/srv`.
     pub(super) fn with_database_group() -> Self {
-        let mut swarm = Self::at_level(crate::model::standby::LEVEL, &[]);
+        let mut swarm = Self::at_level(skep_model::standby::LEVEL, &[]);
         swarm.describe(1, vec![copy("data", 11, 0), copy("wal", 12, 0)], &[]);
         swarm.create("db", &["data", "wal"], |it| with_bind(it, "/srv"));
         swarm.describe(1, vec![copy("data", 11, 1), copy("wal", 12, 1)], &[]);
@@ -483,8 +484,8 @@ fn a_move_that_is_aborted_around_its_switch_raises_the_source_copy() {
 
 #[test]
 fn an_image_volume_makes_an_update_stop_first() {
-    use crate::model::service::{UpdateConfig, UpdateOrder};
-    use crate::model::task::TaskState;
+    use skep_model::service::{UpdateConfig, UpdateOrder};
+    use skep_model::task::TaskState;
     let mut swarm = Swarm::at_level(LEVEL, &[]);
     swarm.create("s_db", &[], in_stack);
     let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 11, 0) };

@@ -1,21 +1,22 @@
 //! Tests that incremental mesh updates always match a full sync.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::base::rng::Rng;
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::manager::io::Output;
-use crate::logic::manager::mesh::Mesh;
-use crate::logic::mesh::{MeshRecord, MeshRecords};
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::entry::{Change, Entry};
-use crate::model::network::GWBRIDGE;
-use crate::model::node::NodeState;
-use crate::model::object::{Object, ObjectId};
-use crate::model::service::{NetworkAttachment, PublishMode};
-use crate::model::task::{Address, Task, TaskState};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry};
+use skep_model::network::GWBRIDGE;
+use skep_model::node::NodeState;
+use skep_model::object::{Object, ObjectId};
+use skep_model::service::{NetworkAttachment, PublishMode};
+use skep_model::task::{Address, Task, TaskState};
+
+use crate::fixture;
+use crate::manager::io::Output;
+use crate::manager::mesh::Mesh;
+use crate::mesh::{MeshRecord, MeshRecords};
+use crate::scheduler::NodeTable;
+use crate::store::{INTERNAL_REQUEST, Store};
 
 /// 1 is the ingress network, 2 Docker's bridge, the others are users'.
 const NETWORKS: u128 = 5;
@@ -84,7 +85,7 @@ impl Harness {
 
 fn put_node(id: u128) -> Change {
     let address = format!("192.168.0.{id}");
-    let node = crate::model::node::Node { address, ..fixture::node(id) };
+    let node = skep_model::node::Node { address, ..fixture::node(id) };
     Change::Put(Object::Node(Box::new(node)))
 }
 

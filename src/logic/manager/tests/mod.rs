@@ -43,22 +43,23 @@ mod wire;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
-
-use super::Manager;
-use super::io::{Command, Config, Fence, Input, Output, Report};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{ClusterId, NodeId, RequestId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::orchestrator::status;
-use crate::logic::raft::io::{Entry, Recovered, Ticket, Timing, Write};
-use crate::model::encoding::wire::HardState;
-use crate::model::name::Name;
-use crate::model::node::NodeDescription;
-use crate::model::service::{
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::cluster::Fence;
+use skep_model::name::Name;
+use skep_model::node::NodeDescription;
+use skep_model::service::{
     FailureAction, Mode, PublishMode, RestartCondition, ServiceSpec, UpdateOrder,
 };
-use crate::model::task::{Task, TaskState, TaskStatus};
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_raft::io::{Entry, Recovered, Ticket, Timing, Write};
+
+use super::Manager;
+use super::io::{Command, Config, Input, Output, Report};
+use crate::fixture;
+use crate::orchestrator::status;
 
 const NODE: NodeId = NodeId::new(7);
 
@@ -72,7 +73,7 @@ struct Harness {
     text: String,
     /// The last fence that each node received.
     fences: BTreeMap<NodeId, Fence>,
-    claims: BTreeMap<NodeId, crate::model::volume_copy::Claims>,
+    claims: BTreeMap<NodeId, skep_model::volume_copy::Claims>,
 }
 
 fn description() -> NodeDescription {
@@ -475,8 +476,8 @@ macro_rules! scripts {
     ($($name:ident),* $(,)?) => { $(
         #[test]
         fn $name() {
-            let path = concat!("../../../../../tests/data/logic/", stringify!($name), ".txt");
-            check(include_str!(concat!("../../../../../tests/data/logic/", stringify!($name), ".txt")), &expect_file![path]);
+            let path = concat!("../../../../tests/data/logic/", stringify!($name), ".txt");
+            check(include_str!(concat!("../../../../tests/data/logic/", stringify!($name), ".txt")), &expect_file![path]);
         }
     )* };
 }

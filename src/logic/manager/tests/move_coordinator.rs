@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::manager::io::{self as manager, Command, CommandError, Reply};
-use crate::logic::volume_moves::Coordinator;
-use crate::logic::volume_moves::io::{Action, Failure, Input, Output, Ticket};
-use crate::model::volume_move::{LEVEL, MoveCommand, Phase};
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::volume_move::{LEVEL, MoveCommand, Phase};
 
 use self::Event::{Change, Copied, Done, Lost, Refused, Wait};
+use super::volume_moves::Swarm;
+use crate::manager::io::{self as manager, Command, CommandError, Reply};
+use crate::volume_moves::Coordinator;
+use crate::volume_moves::io::{Action, Failure, Input, Output, Ticket};
 
 enum Event {
     /// This many seconds pass.

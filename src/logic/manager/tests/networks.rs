@@ -1,19 +1,20 @@
 //! Tests of network creation and removal through the manager, including error messages.
 
+use skep_base::id::{NetworkId, NodeId, RequestId, ServiceId};
+use skep_base::time::{Now, Time, Wall};
+use skep_model::network::{GWBRIDGE, NetworkSpec, Subnet};
+use skep_model::node::NodeDescription;
+use skep_model::object::Object;
+use skep_model::service::{NetworkAttachment, PublishMode, ServiceSpec};
+use skep_model::task::{Address, TaskState};
+use skep_raft::io::Recovered;
+
 use super::bootstrap::config;
-use crate::base::id::{NetworkId, NodeId, RequestId, ServiceId};
-use crate::base::time::{Now, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::Manager;
-use crate::logic::manager::dispatch::Dispatch;
-use crate::logic::manager::io::{Command, CommandError, Input, Output, Reply};
-use crate::logic::manager::report::Reports;
-use crate::logic::raft::io::Recovered;
-use crate::model::network::{GWBRIDGE, NetworkSpec, Subnet};
-use crate::model::node::NodeDescription;
-use crate::model::object::Object;
-use crate::model::service::{NetworkAttachment, PublishMode, ServiceSpec};
-use crate::model::task::{Address, TaskState};
+use crate::fixture;
+use crate::manager::Manager;
+use crate::manager::dispatch::Dispatch;
+use crate::manager::io::{Command, CommandError, Input, Output, Reply};
+use crate::manager::report::Reports;
 
 const NOW: Now = Now { mono: Time(0), wall: Wall(1) };
 

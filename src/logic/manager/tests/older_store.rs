@@ -1,17 +1,19 @@
 //! Tests of a sole manager that starts from an older copy of its log.
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire::HardState;
+use skep_base::id::NodeId;
+use skep_model::cluster::Fence;
+use skep_model::node::NodeState;
+use skep_model::volume_copy::{LEVEL, Stamp};
+use skep_model::volume_move::Phase;
+use skep_raft::io::Entry;
+
 use super::local_data::copy;
 use super::volume_moves::Swarm;
 use super::{Harness, manager_at_level};
-use crate::base::id::NodeId;
-use crate::logic::manager::io::{Command, Fence, Input};
-use crate::logic::raft::io::Entry;
-use crate::logic::restore::{self, LocalState, ReturningNode};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::wire::HardState;
-use crate::model::node::NodeState;
-use crate::model::volume_copy::{LEVEL, Stamp};
-use crate::model::volume_move::Phase;
+use crate::manager::io::{Command, Input};
+use crate::restore::{self, LocalState, ReturningNode};
 
 impl Harness {
     fn image(&self) -> (Vec<Entry>, HardState) {

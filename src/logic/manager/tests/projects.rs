@@ -1,10 +1,11 @@
 //! The records of Compose projects.
 
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::project_record::{ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
+
 use super::Harness;
-use crate::logic::fixture;
-use crate::logic::manager::io::Command;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::project_record::{ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
+use crate::fixture;
+use crate::manager::io::Command;
 
 impl Harness {
     fn create_in_project(&mut self, project: &str, image: &str, is_run: bool) {

@@ -1,21 +1,22 @@
 //! Tests of the commands for standbys, on a manager with three workers, pi1 to pi3.
 
-use super::local_data::copy;
-use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::manager::io::Command;
-use crate::logic::standby::Coordinator;
-use crate::logic::standby::io::{Action, Input, Output};
-use crate::logic::volume_moves::io::Failure;
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::Mode;
-use crate::model::standby::{
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::Mode;
+use skep_model::standby::{
     Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand, Summary,
 };
-use crate::model::task::TaskState;
-use crate::model::volume::ClaimCommand;
-use crate::model::volume_copy::Stamp;
+use skep_model::task::TaskState;
+use skep_model::volume::ClaimCommand;
+use skep_model::volume_copy::Stamp;
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use crate::manager::io::Command;
+use crate::standby::Coordinator;
+use crate::standby::io::{Action, Input, Output};
+use crate::volume_moves::io::Failure;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.

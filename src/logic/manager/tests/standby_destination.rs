@@ -1,18 +1,19 @@
 //! Tests of the checks before a copy or a switchover, of rollbacks, and of removals that arrive late.
 
-use super::local_data::copy;
-use super::volume_moves::Swarm;
-use crate::base::id::{NodeId, RequestId};
-use crate::logic::fixture;
-use crate::logic::manager::io::Command;
-use crate::logic::manager::wire::{self, ForwardedCommand};
-use crate::logic::standby::Coordinator;
-use crate::logic::standby::io::Action;
-use crate::model::node::NodeState;
-use crate::model::standby::{
+use skep_base::id::{NodeId, RequestId};
+use skep_model::node::NodeState;
+use skep_model::standby::{
     DESTINATION_LEVEL, FailureKind, Freshness, Goal, NodeAction, Observed, Phase, StandbyCommand,
 };
-use crate::model::volume_copy::Stamp;
+use skep_model::volume_copy::Stamp;
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use crate::fixture;
+use crate::manager::io::Command;
+use crate::manager::wire::{self, ForwardedCommand};
+use crate::standby::Coordinator;
+use crate::standby::io::Action;
 
 const CHECK: Action = Action::OnStandby(NodeAction::CheckDestination);
 const PUBLISH: Action = Action::OnStandby(NodeAction::PublishWithHistory);

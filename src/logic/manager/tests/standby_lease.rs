@@ -1,17 +1,18 @@
 //! Tests of the leases that standbys give to tasks, and of how long a takeover waits for them.
 
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease};
+use skep_model::node::{Availability, NodeState};
+use skep_model::service::{OnDisconnect, ServiceSpec};
+use skep_model::standby::{Freshness, Goal, LEVEL, Phase};
+use skep_model::task::TaskState;
+
 use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::manager::io::{Command, Input};
-use crate::logic::standby::Coordinator;
-use crate::model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease};
-use crate::model::node::{Availability, NodeState};
-use crate::model::service::{OnDisconnect, ServiceSpec};
-use crate::model::standby::{Freshness, Goal, LEVEL, Phase};
-use crate::model::task::TaskState;
+use crate::manager::io::{Command, Input};
+use crate::standby::Coordinator;
 
 impl Swarm {
     /// Like [`Swarm::with_standby`], with this failover delay in seconds and this service spec.

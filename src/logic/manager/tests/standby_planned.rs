@@ -1,18 +1,19 @@
 //! Tests of the coordinator during switchovers, shutdowns and promotions of damaged copies.
 
-use super::local_data::copy;
-use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::logic::manager::io::Command;
-use crate::logic::restore::takeover;
-use crate::logic::standby::Coordinator;
-use crate::logic::standby::io::{Action, Input, Output};
-use crate::logic::volume_moves::io::Failure;
-use crate::model::node::NodeState;
-use crate::model::standby::{
+use skep_base::id::NodeId;
+use skep_model::node::NodeState;
+use skep_model::standby::{
     ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, NodeAction, Phase, StandbyCommand,
 };
-use crate::model::volume_copy::Stamp;
+use skep_model::volume_copy::Stamp;
+
+use super::local_data::copy;
+use super::volume_moves::Swarm;
+use crate::manager::io::Command;
+use crate::restore::takeover;
+use crate::standby::Coordinator;
+use crate::standby::io::{Action, Input, Output};
+use crate::volume_moves::io::Failure;
 
 /// `db` runs on pi1 with `/srv` and `data`, which have a standby on pi2. The test ends each operation.
 struct Leader {

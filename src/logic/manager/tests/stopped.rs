@@ -1,9 +1,10 @@
 //! Stopping, starting and restarting a service.
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::task::{Task, TaskState};
+
 use super::Harness;
-use crate::logic::manager::io::Command;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::task::{Task, TaskState};
+use crate::manager::io::Command;
 
 impl Harness {
     pub(super) fn at_newest_level() -> Self {

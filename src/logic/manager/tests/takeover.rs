@@ -1,25 +1,26 @@
 //! Tests of takeovers, and of the clusters that need one because they cannot fail over.
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::node::Role;
+use skep_model::standby::{Freshness, Goal};
+use skep_model::volume_copy::{ClaimedCopy, Mismatch, Stamp};
+
 use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
-use crate::base::id::NodeId;
-use crate::base::time::Span;
-use crate::logic::fixture;
-use crate::logic::manager::io::Command;
-use crate::logic::restore::takeover::{Presence, plan};
-use crate::logic::standby::lease::failover_obstacle;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::node::Role;
-use crate::model::standby::{Freshness, Goal};
-use crate::model::volume_copy::{ClaimedCopy, Mismatch, Stamp};
+use crate::fixture;
+use crate::manager::io::Command;
+use crate::restore::takeover::{Presence, plan};
+use crate::standby::lease::failover_obstacle;
 
 const MANAGER: u128 = 7;
 
 /// The sole manager has the data, and pi2 its standby.
 fn data_on_the_manager(freshness: Freshness) -> Swarm {
     let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
-    swarm.set_availability(MANAGER, crate::model::node::Availability::Active);
+    swarm.set_availability(MANAGER, skep_model::node::Availability::Active);
     swarm.describe(MANAGER, vec![copy("data", 11, 0)], &[]);
     swarm.create("db", &["data"], |_| {});
     swarm.add_standby("data", 2, Some(Span::from_secs(10))).unwrap();

@@ -2,23 +2,24 @@
 
 use std::sync::Arc;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_model::container::ContainerStanding;
+use skep_model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
+use skep_model::service::sharing::Share;
+use skep_model::service::{Mode, RestartCondition, ServiceSpec};
+use skep_model::status::Wait;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::NodeVolume;
+use skep_model::volume_copy::Mismatch;
+use skep_model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
+
 use super::Harness;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Span;
-use crate::logic::fixture;
-use crate::logic::manager::io::{Command, Input, Report};
-use crate::logic::orchestrator::status;
-use crate::logic::volume_moves::{Step, next_step, successors};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::container::ContainerStanding;
-use crate::model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
-use crate::model::service::sharing::Share;
-use crate::model::service::{Mode, RestartCondition, ServiceSpec};
-use crate::model::status::Wait;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::NodeVolume;
-use crate::model::volume_copy::Mismatch;
-use crate::model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
+use crate::fixture;
+use crate::manager::io::{Command, Input, Report};
+use crate::orchestrator::status;
+use crate::volume_moves::{Step, next_step, successors};
 
 pub(super) struct Swarm(pub Harness);
 

@@ -7,40 +7,41 @@ use std::sync::Arc;
 
 use expect_test::expect_file;
 use serde::de::DeserializeOwned;
-
-use crate::base::collections::BTreeSet;
-use crate::base::id::{
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::wire::CodecError;
+use skep_base::encoding::wire::WireError;
+use skep_base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::base::time::{Span, Wall};
-use crate::logic::codec::{self, CodecError};
-use crate::logic::data::VolumeRecord;
-use crate::logic::fixture;
-use crate::logic::manager::io::{
-    Adopted, Assignments, Command, CommandError, Fence, Payload, Report,
-};
-use crate::logic::manager::wire;
-use crate::logic::manager::wire::{CommandResponse, ForwardedCommand};
-use crate::logic::restore::LocalState;
-use crate::model::as_written::AsWritten;
-use crate::model::cluster::{ClusterSpec, FEATURE_LEVEL};
-use crate::model::container::{ContainerStanding, ReplicaCommand};
-use crate::model::encoding::wire::WireError;
-use crate::model::fixture as sample;
-use crate::model::network::{Network, NetworkSpec};
-use crate::model::node::{Node, Role};
-use crate::model::object::Object;
-use crate::model::protocol::delivery::{Content, Delivery, Key};
-use crate::model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
-use crate::model::service::sharing::{Share, Sharing};
-use crate::model::service::{ContainerOptions, LocalNetwork};
-use crate::model::standby::{
+use skep_base::time::{Span, Wall};
+use skep_model::as_written::AsWritten;
+use skep_model::cluster::ClusterSpec;
+use skep_model::cluster::Fence;
+use skep_model::container::{ContainerStanding, ReplicaCommand};
+use skep_model::fixture as sample;
+use skep_model::network::{Network, NetworkSpec};
+use skep_model::node::{Node, Role};
+use skep_model::object::Object;
+use skep_model::protocol::delivery::{Content, Delivery, Key};
+use skep_model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
+use skep_model::service::sharing::{Share, Sharing};
+use skep_model::service::{ContainerOptions, LocalNetwork};
+use skep_model::standby::{
     self, Copied, FailureKind, Freshness, Goal, Settings, Standby, StandbyCommand,
 };
-use crate::model::task::{Task, TaskState, TaskStatus};
-use crate::model::volume::{ClaimCommand, NodeVolume};
-use crate::model::volume_copy::{ClaimedCopy, Stamp};
-use crate::model::volume_move::{MoveCommand, Phase, VolumeMove};
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::volume::{ClaimCommand, NodeVolume};
+use skep_model::volume_copy::{ClaimedCopy, Stamp};
+use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
+
+use crate::codec;
+use crate::data::VolumeRecord;
+use crate::fixture;
+use crate::manager::io::{Adopted, Assignments, Command, CommandError, Payload, Report};
+use crate::manager::wire;
+use crate::manager::wire::{CommandResponse, ForwardedCommand};
+use crate::restore::LocalState;
 
 /// The text of a golden file: one line of name and hex digits for each message.
 struct Golden {
@@ -290,7 +291,7 @@ fn level_1_messages() {
     let assignments = assignments(sample::task());
     golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
     golden.add("report", &report(sample::task()), wire::encode_report, wire::decode_report);
-    expect_file!["../../../../../tests/data/wire/messages-level-1.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-1.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -301,7 +302,7 @@ fn level_2_messages() {
     golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
     let objects = vec![Object::Node(level_2_node().into()), Object::Task(level_2_task().into())];
     golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -310,7 +311,7 @@ fn level_3_messages() {
     let options = assignments(level_3_container_task());
     assert!(wire::encode_assignments(&options, 2).is_err());
     golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -320,7 +321,7 @@ fn level_6_apparmor_profile() {
     let options = assignments(task);
     assert!(wire::encode_assignments(&options, 5).is_err());
     golden.add("apparmor-profile", &options, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -339,7 +340,7 @@ fn level_3_delivery() {
     let mut golden = Golden::new(3);
     golden.add("assignments", &response, wire::encode_assignments, wire::decode_assignments);
     golden.add("report", &request, wire::encode_report, wire::decode_report);
-    expect_file!["../../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
     assert_eq!(wire::encode_assignments(&response, 2), wire::encode_assignments(&plain, 2));
 }
 
@@ -390,7 +391,7 @@ fn level_4_messages() {
     let (entry, plain) = (sample::entry(objects), sample::entry(sample::objects()));
     assert_eq!(codec::encode_entry(&entry, 3), codec::encode_entry(&plain, 3));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
 }
 
 const MOVE_PHASES: [Phase; 7] = [
@@ -441,7 +442,7 @@ fn level_5_messages() {
         let encode = |it: &VolumeMove, _| it.encode().map_err(CodecError::Wire);
         golden.add(&name, &record, encode, |it| VolumeMove::decode(it).map_err(CodecError::Wire));
     }
-    expect_file!["../../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
 }
 
 fn claim_commands() -> Vec<ClaimCommand> {
@@ -483,7 +484,7 @@ fn level_7_messages() {
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
 
     let copies = [(NodeId::new(2), claimed)].into();
-    let record = VolumeRecord::from(crate::logic::data::RecordFields {
+    let record = VolumeRecord::from(crate::data::RecordFields {
         copies,
         generation: 3,
         image_path,
@@ -492,7 +493,7 @@ fn level_7_messages() {
     });
     let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
     golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
-    expect_file!["../../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -511,7 +512,7 @@ fn level_8_messages() {
     let refused = CodecError::Wire(WireError::Level { needed: 8, supported: 7 });
     assert_eq!(codec::encode_entry(&entry, 7), Err(refused));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
 }
 
 const STANDBY_PHASES: [standby::Phase; 5] = {
@@ -610,7 +611,7 @@ fn level_9_messages() {
     let sent = Assignments { claims, ..assignments(sample::task()) };
     assert_eq!(wire::encode_assignments(&sent, 8), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -628,7 +629,7 @@ fn level_10_messages() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 10, supported: 9 }));
     assert_eq!(codec::encode_entry(&entry, 9), refused);
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../../tests/data/wire/messages-level-10.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-10.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -705,7 +706,7 @@ fn level_11_messages() {
         ..sample::task()
     };
     golden.add("container", &assignments(task), wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -739,5 +740,5 @@ fn level_12_messages() {
         wire::encode_command(&request, 11).unwrap()
     });
     assert_eq!(cancel, plain, "an older leader gets no kind");
-    expect_file!["../../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
 }

@@ -1,19 +1,20 @@
 //! Starts moves and changes their phases. Each command becomes one log entry.
 
-use super::plan;
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::data::{Catalog, Group};
-use crate::logic::manager::io::CommandError;
-use crate::logic::orchestrator::standby;
-use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::volume_moves::{blocks_final_copy, lacks_volumes};
-use crate::model::volume::describe;
-use crate::model::volume_copy::Stamp;
-use crate::model::volume_move::{
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::volume::describe;
+use skep_model::volume_copy::Stamp;
+use skep_model::volume_move::{
     EPOCH_SHIFT, ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX,
     VolumeMove,
 };
+
+use super::plan;
+use crate::data::{Catalog, Group};
+use crate::manager::io::CommandError;
+use crate::orchestrator::standby;
+use crate::orchestrator::transaction::Transaction;
+use crate::volume_moves::{blocks_final_copy, lacks_volumes};
 
 /// Validates a command, and writes its changes to the transaction.
 ///
@@ -207,10 +208,7 @@ fn is_only_on_target(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
 }
 
 /// Aborts a published move whose new copy the user has released, so that the old copy stays.
-pub(in crate::logic::orchestrator) fn abort_released(
-    tx: &mut Transaction<'_>,
-    current: VolumeMove,
-) {
+pub(in crate::orchestrator) fn abort_released(tx: &mut Transaction<'_>, current: VolumeMove) {
     restore_source(tx, &current);
     let error = format!("the copy on {} was released", current.to_name);
     tx.set_move(current.id, Some(VolumeMove { phase: Phase::Aborting, error, ..current }));

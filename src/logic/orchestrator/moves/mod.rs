@@ -1,4 +1,4 @@
-//! The orchestrator's part of volume moves. [`crate::logic::volume_moves`] describes the protocol.
+//! The orchestrator's part of volume moves. [`crate::volume_moves`] describes the protocol.
 //!
 //! This file stops and holds back the tasks of a moving volume. [`plan`] decides what can move
 //! where, and [`commands`] changes the records.
@@ -6,15 +6,16 @@
 mod commands;
 mod plan;
 
+use skep_base::time::Span;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume_move::{Phase, VolumeMove};
+
 pub(super) use self::commands::abort_released;
 pub(crate) use self::commands::{check_start, execute};
 use super::standby;
 use super::transaction::Transaction;
-use crate::base::time::Span;
-use crate::logic::data::mounted_names;
-use crate::logic::volume_moves::mounted_volume;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume_move::{Phase, VolumeMove};
+use crate::data::mounted_names;
+use crate::volume_moves::mounted_volume;
 
 /// Stops the service's tasks on the source of a move, or for a standby, and creates their
 /// successors. These do not depend on the restart policy, because the tasks have not failed.

@@ -10,19 +10,20 @@
 //! The leader repeats the checks during the move, because services and nodes may change. Errors are
 //! messages for the user, in which "it" is the data that the user asked to move.
 
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::data::{
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::local_data::{LABEL_PINNED_NODE, contains};
+use skep_model::node::NodeState;
+use skep_model::service::{Mount, Service};
+use skep_model::task::Task;
+use skep_model::volume::{describe, is_bind};
+use skep_model::volume_copy::BIND_LEVEL;
+use skep_model::volume_move::LEVEL;
+
+use crate::data::{
     Catalog, Group, is_finished_run, mounted_names, named_mounts, sample_task, uses_copy,
 };
-use crate::logic::orchestrator::standby;
-use crate::model::local_data::{LABEL_PINNED_NODE, contains};
-use crate::model::node::NodeState;
-use crate::model::service::{Mount, Service};
-use crate::model::task::Task;
-use crate::model::volume::{describe, is_bind};
-use crate::model::volume_copy::BIND_LEVEL;
-use crate::model::volume_move::LEVEL;
+use crate::orchestrator::standby;
 
 /// Maximum number of nodes whose rejection [`choose_target`] explains. Further ones are left out.
 const REJECTIONS_MAX: usize = 3;

@@ -1,21 +1,22 @@
 //! Adds standbys and changes their phases. Each command becomes one log entry.
 
-use crate::base::id::NodeId;
-use crate::logic::data::Group;
-use crate::logic::manager::io::CommandError;
-use crate::logic::orchestrator::transaction::Transaction;
-use crate::logic::restore::hold_reason;
-use crate::logic::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
-use crate::logic::standby::{candidates, rollback};
-use crate::model::lease::Lease;
-use crate::model::node::NodeState;
-use crate::model::project_record::LEVEL as PROJECT_LEVEL;
-use crate::model::standby::{
+use skep_base::id::NodeId;
+use skep_model::lease::Lease;
+use skep_model::node::NodeState;
+use skep_model::project_record::LEVEL as PROJECT_LEVEL;
+use skep_model::standby::{
     FailureKind, Freshness, Goal, Observed, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
     STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
 };
-use crate::model::volume::describe;
-use crate::model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
+use skep_model::volume::describe;
+use skep_model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
+
+use crate::data::Group;
+use crate::manager::io::CommandError;
+use crate::orchestrator::transaction::Transaction;
+use crate::restore::hold_reason;
+use crate::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
+use crate::standby::{candidates, rollback};
 
 /// Validates a command, and writes its changes to the transaction.
 ///

@@ -1,20 +1,21 @@
-//! The orchestrator's part of standby copies. [`crate::logic::standby`] describes the protocol.
+//! The orchestrator's part of standby copies. [`crate::standby`] describes the protocol.
 //!
 //! This file stops, holds back and fences tasks. [`commands`] changes the records.
 
 mod commands;
 
+use skep_base::id::NodeId;
+use skep_model::lease::Lease;
+use skep_model::node::NodeState;
+use skep_model::standby::{Freshness, Standby};
+use skep_model::task::Task;
+use skep_model::volume::{argument, describe};
+
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
-use crate::base::id::NodeId;
-use crate::logic::data::Catalog;
-use crate::logic::standby::lease::required_lease;
-use crate::logic::standby::plan::uses;
-use crate::model::lease::Lease;
-use crate::model::node::NodeState;
-use crate::model::standby::{Freshness, Standby};
-use crate::model::task::Task;
-use crate::model::volume::{argument, describe};
+use crate::data::Catalog;
+use crate::standby::lease::required_lease;
+use crate::standby::plan::uses;
 
 /// Gives a task a lease if its data fails over automatically. That also depends on its node.
 pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {

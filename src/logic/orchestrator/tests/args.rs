@@ -1,16 +1,17 @@
 //! Parses the arguments of script commands.
 
-use crate::base::id::NetworkId;
-use crate::base::time::Span;
-use crate::logic::fixture;
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::node::Platform;
-use crate::model::service::{
+use skep_base::id::NetworkId;
+use skep_base::time::Span;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::node::Platform;
+use skep_model::service::{
     Device, FailureAction, Mode, Mount, NetworkAttachment, OnDisconnect, PublishMode,
     RestartCondition, ServiceSpec, UpdateOrder,
 };
-use crate::model::task::TaskState;
-use crate::model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+use skep_model::task::TaskState;
+use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+
+use crate::fixture;
 
 pub(super) fn parse_seconds(text: &str) -> i64 {
     text.parse::<i64>().unwrap() * 1_000_000

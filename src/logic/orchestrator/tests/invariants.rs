@@ -1,16 +1,17 @@
 //! Invariants checked after every reconcile.
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::rng::Rng;
+use skep_model::node::NodeState;
+use skep_model::service::{Mode, OnDisconnect, RestartCondition, UpdateOrder};
+use skep_model::task::{LEASE, Task, TaskState};
+
 use super::{Harness, SERVICE};
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::base::rng::Rng;
-use crate::logic::data::{NamedMount, named_mounts};
-use crate::logic::orchestrator::{Transaction, handover, jobs, restart, update, volumes};
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::Lease;
-use crate::model::node::NodeState;
-use crate::model::service::{Mode, OnDisconnect, RestartCondition, UpdateOrder};
-use crate::model::task::{LEASE, Task, TaskState};
+use crate::data::{NamedMount, named_mounts};
+use crate::orchestrator::{Transaction, handover, jobs, restart, update, volumes};
+use crate::scheduler::NodeTable;
+use crate::store::Lease;
 
 impl Harness {
     fn is_node_in(&self, task: &Task, states: &[NodeState]) -> bool {

@@ -34,27 +34,27 @@ mod volumes;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::entry::{Change, Entry};
+use skep_model::load::NodeLoad;
+use skep_model::node::{Availability, NodeState};
+use skep_model::object::{Object, ObjectId};
+use skep_model::resource::Generic;
+use skep_model::service::{UpdateState, UpdateStatus};
+use skep_model::task::{LEASE, Task, TaskState};
 
 use self::args::{apply_options, parse_seconds, parse_state};
 use super::{
     RestartChain, ServiceState, Transaction, adopt, final_status, job_status, move_task,
     orphan_all, reconcile, remove_all, status,
 };
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::entry::{Change, Entry};
-use crate::model::load::NodeLoad;
-use crate::model::node::{Availability, NodeState};
-use crate::model::object::{Object, ObjectId};
-use crate::model::resource::Generic;
-use crate::model::service::{UpdateState, UpdateStatus};
-use crate::model::task::{LEASE, Task, TaskState};
+use crate::fixture;
+use crate::scheduler::NodeTable;
+use crate::store::{INTERNAL_REQUEST, Store};
 
 const SERVICE: ServiceId = ServiceId::new(1);
 
@@ -602,7 +602,7 @@ macro_rules! scripts {
     ($($name:ident),* $(,)?) => { $(
         #[test]
         fn $name() {
-            let path = concat!("../../../../../tests/data/logic/orchestrator/", stringify!($name), ".txt");
+            let path = concat!("../../../../tests/data/logic/orchestrator/", stringify!($name), ".txt");
             run_script(&expect_file![path]);
         }
     )* };

@@ -1,11 +1,12 @@
 //! Tests of which settings make a task wait for a stopping task of its slot.
 
+use skep_model::network::HOST;
+use skep_model::object::Object;
+use skep_model::service::{Mount, MountKind, Propagation, PublishMode, Service};
+use skep_model::task::TaskState;
+
 use super::{Harness, SERVICE};
-use crate::logic::fixture;
-use crate::model::network::HOST;
-use crate::model::object::Object;
-use crate::model::service::{Mount, MountKind, Propagation, PublishMode, Service};
-use crate::model::task::TaskState;
+use crate::fixture;
 
 /// Creates a service on node `a` and drains that node. Returns whether the successor waits for the
 /// old task to stop.

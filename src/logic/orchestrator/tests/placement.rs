@@ -1,23 +1,22 @@
 //! Tests of allocation during placement: task addresses, virtual IPs, named generic resources and
 //! volume affinity.
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use crate::base::rng::Rng;
-use crate::base::time::{Now, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::orchestrator::{
-    RestartChain, ServiceState, Transaction, adopt, reconcile, status,
-};
-use crate::logic::scheduler::NodeTable;
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::entry::{Change, Entry};
-use crate::model::network::GWBRIDGE;
-use crate::model::node::NodeState;
-use crate::model::object::Object;
-use crate::model::resource::Generic;
-use crate::model::service::{Mode, Mount, NetworkAttachment, Service};
-use crate::model::task::{Task, TaskState};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::rng::Rng;
+use skep_base::time::{Now, Time, Wall};
+use skep_model::entry::{Change, Entry};
+use skep_model::network::GWBRIDGE;
+use skep_model::node::NodeState;
+use skep_model::object::Object;
+use skep_model::resource::Generic;
+use skep_model::service::{Mode, Mount, NetworkAttachment, Service};
+use skep_model::task::{Task, TaskState};
+
+use crate::fixture;
+use crate::orchestrator::{RestartChain, ServiceState, Transaction, adopt, reconcile, status};
+use crate::scheduler::NodeTable;
+use crate::store::{INTERNAL_REQUEST, Store};
 
 const SERVICE: ServiceId = ServiceId::new(1);
 

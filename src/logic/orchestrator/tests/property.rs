@@ -1,11 +1,11 @@
 //! Property tests: after any sequence of events, a service converges to its spec.
 
 use proptest::prelude::*;
+use skep_model::service::OnDisconnect;
+use skep_model::task::{Task, TaskState};
 
 use super::Harness;
-use crate::logic::orchestrator::{jobs, restart};
-use crate::model::service::OnDisconnect;
-use crate::model::task::{Task, TaskState};
+use crate::orchestrator::{jobs, restart};
 
 /// A random event. `task` is an index into the eligible tasks.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ fn invariant_the_newest_spec_runs(harness: &Harness, count: usize) {
 
 /// Task history stays within the limit.
 fn invariant_history_is_bounded(harness: &Harness) {
-    let mut history = crate::base::collections::BTreeMap::new();
+    let mut history = skep_base::collections::BTreeMap::new();
     for task in harness.store.tasks().filter(|task| !task.should_run()) {
         let node = task.node.filter(|_| harness.is_global());
         *history.entry((task.slot, node)).or_insert(0) += 1;

@@ -2,13 +2,14 @@
 
 use std::fmt::Write as _;
 
+use skep_model::object::Object;
+use skep_model::resource::Resource;
+use skep_model::volume::{Claim, NodeVolume};
+
 use super::{Harness, letter, node_id};
-use crate::logic::data::VolumeRecord;
-use crate::logic::orchestrator::{Transaction, release_volume, update_records};
-use crate::logic::scheduler::NodeTable;
-use crate::model::object::Object;
-use crate::model::resource::Resource;
-use crate::model::volume::{Claim, NodeVolume};
+use crate::data::VolumeRecord;
+use crate::orchestrator::{Transaction, release_volume, update_records};
+use crate::scheduler::NodeTable;
 
 impl Harness {
     /// `VOLUME NODE`: the service `other` claims the volume there.

@@ -4,19 +4,20 @@
 //! user must choose a node if the data has a standby, or if another node has content at a bind's
 //! path.
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
+use skep_model::name::Name;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::service::Service;
+use skep_model::volume::{Claim, ClaimCommand, argument, describe, is_bind};
+use skep_model::volume_copy::Stamp;
+use skep_model::volume_move::{Phase, VolumeMove};
+
 use super::{add_claim, claimable_data, identity};
-use crate::base::collections::BTreeSet;
-use crate::base::id::NodeId;
-use crate::logic::data::VolumeRecord;
-use crate::logic::data::named_mounts;
-use crate::logic::orchestrator::transaction::{Transaction, satisfies_constraints};
-use crate::logic::orchestrator::{moves, standby};
-use crate::model::name::Name;
-use crate::model::protocol::delivery::clean_path;
-use crate::model::service::Service;
-use crate::model::volume::{Claim, ClaimCommand, argument, describe, is_bind};
-use crate::model::volume_copy::Stamp;
-use crate::model::volume_move::{Phase, VolumeMove};
+use crate::data::VolumeRecord;
+use crate::data::named_mounts;
+use crate::orchestrator::transaction::{Transaction, satisfies_constraints};
+use crate::orchestrator::{moves, standby};
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.
 const PATH_BYTES_MAX: usize = 4_096;

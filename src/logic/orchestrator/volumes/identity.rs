@@ -1,18 +1,19 @@
-//! Ties the claims on each node to one copy of the volume ([`crate::model::volume_copy`]), and
+//! Ties the claims on each node to one copy of the volume ([`skep_model::volume_copy`]), and
 //! stops the tasks of a node that no longer has that copy.
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_model::node::Node;
+use skep_model::service::Service;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{Claim, RESOURCE_KIND, is_bind};
+use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
+use skep_model::volume_move::Phase;
+
 use super::local_data;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::logic::data::{NamedMount, has_started, named_mounts, writes_data_to};
-use crate::logic::orchestrator::transaction::Transaction;
-use crate::model::node::Node;
-use crate::model::service::Service;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::{Claim, RESOURCE_KIND, is_bind};
-use crate::model::volume_copy::{BIND_LEVEL, LEVEL};
-use crate::model::volume_move::Phase;
+use crate::data::{NamedMount, has_started, named_mounts, writes_data_to};
+use crate::orchestrator::transaction::Transaction;
 
 /// Stops the service's tasks whose copy is not safe to use, also if the service is held.
 pub(crate) fn stop_unsafe_tasks(tx: &mut Transaction<'_>, service: &Service) {

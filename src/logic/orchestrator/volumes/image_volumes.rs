@@ -1,18 +1,19 @@
-//! Adds [image volumes](crate::logic::data::image_volumes) to tasks that already have a node.
+//! Adds [image volumes](crate::data::image_volumes) to tasks that already have a node.
 //!
 //! When a service scales down to one replica, that replica keeps what it has at these paths, unless
 //! it has `on-disconnect=stop` or the same deploy replaces it. The user is warned of both.
 
-use crate::base::id::TaskId;
-use crate::logic::data::image_volumes::{add_mount, keeps_image_volumes};
-use crate::logic::orchestrator::transaction::Transaction;
-use crate::model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE};
-use crate::model::service::{Mount, MountKind};
-use crate::model::task::Task;
-use crate::model::volume_copy::LEVEL;
+use skep_base::id::TaskId;
+use skep_model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE};
+use skep_model::service::{Mount, MountKind};
+use skep_model::task::Task;
+use skep_model::volume_copy::LEVEL;
+
+use crate::data::image_volumes::{add_mount, keeps_image_volumes};
+use crate::orchestrator::transaction::Transaction;
 
 /// Whether a task of the service mounts more volumes than its spec names.
-pub(in crate::logic::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
+pub(in crate::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
     let service = tx.service();
     let has_more = |task: &Task| {
         task.spec.container.mounts.iter().any(Mount::keeps_image_path) && task.is_active()

@@ -1,4 +1,4 @@
-//! Keeps the claims in step with the tasks. [`crate::logic::data`] has the rules.
+//! Keeps the claims in step with the tasks. [`crate::data`] has the rules.
 //!
 //! A task claims its local data for its service, in the log entry that assigns the task. From then
 //! on the service's tasks with that data run only on that node. Claims are keyed by service name and
@@ -19,19 +19,20 @@ mod commands;
 mod identity;
 mod image_volumes;
 
+use skep_base::collections::BTreeSet;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Span;
+use skep_model::node::NodeState;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{CLAIMS_MAX, Claim};
+
 pub(crate) use self::commands::{execute, release};
 pub(crate) use self::identity::{stop_unsafe_tasks, update_records};
 pub(super) use self::image_volumes::has_image_volumes;
 use super::transaction::{SlotKey, Transaction};
 use super::{handover, nodes};
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Span;
-use crate::logic::data::locate::{locate, own_claim};
-use crate::logic::data::{LocalData, NamedMount, follows_group, has_started, named_mounts};
-use crate::model::node::NodeState;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::{CLAIMS_MAX, Claim};
+use crate::data::locate::{locate, own_claim};
+use crate::data::{LocalData, NamedMount, follows_group, has_started, named_mounts};
 
 /// Brings the service's claims up to date, and replaces tasks that are not on their data's node.
 pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {

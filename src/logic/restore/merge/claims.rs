@@ -10,19 +10,20 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{NodeId, ResourceId, TaskId};
+use skep_model::name::Name;
+use skep_model::node::Node;
+use skep_model::object::Object;
+use skep_model::service::{Service, ServiceSpec};
+use skep_model::status::{Hold, Wait};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{self, Claim, is_bind};
+use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
+
 use super::{Merge, claimed_data};
-use crate::base::id::{NodeId, ResourceId, TaskId};
-use crate::logic::data::VolumeRecord;
-use crate::logic::orchestrator::satisfies_constraints;
-use crate::logic::restore::volume_object;
-use crate::model::name::Name;
-use crate::model::node::Node;
-use crate::model::object::Object;
-use crate::model::service::{Service, ServiceSpec};
-use crate::model::status::{Hold, Wait};
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::{self, Claim, is_bind};
-use crate::model::volume_copy::{LEVEL, Mismatch, Stamp};
+use crate::data::VolumeRecord;
+use crate::orchestrator::satisfies_constraints;
+use crate::restore::volume_object;
 
 impl Merge {
     /// Records the generations that the node's copies got at a time that the store has lost. `known`

@@ -31,30 +31,31 @@ mod standbys;
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::schema;
+use skep_base::id::{NodeId, ResourceId, ServiceId};
+use skep_base::time::Wall;
+use skep_model::address::host_of;
+use skep_model::network::Network;
+use skep_model::node::{Availability, Node, NodeDescription, NodeSpec};
+use skep_model::object::{Meta, Object};
+use skep_model::restore::RestoreRecord;
+use skep_model::security::cluster_trust::{self, ClusterTrust};
+use skep_model::service::{
+    EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service, ServiceSpec,
+};
+use skep_model::status::Hold;
+use skep_model::task::{Address, Task, TaskState};
+use skep_model::volume::Claim;
+
 use super::{
     FenceRecord, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
 };
-use crate::base::collections::BTreeSet;
-use crate::base::id::{NodeId, ResourceId, ServiceId};
-use crate::base::time::Wall;
-use crate::logic::allocator::displaced;
-use crate::logic::data::{NamedMount, local_data, named_mounts};
-use crate::logic::mesh::MeshRecord;
-use crate::logic::orchestrator::{satisfies_constraints, status};
-use crate::logic::store::{Lease, Store};
-use crate::model::address::host_of;
-use crate::model::encoding::schema;
-use crate::model::network::Network;
-use crate::model::node::{Availability, Node, NodeDescription, NodeSpec};
-use crate::model::object::{Meta, Object};
-use crate::model::restore::RestoreRecord;
-use crate::model::security::cluster_trust::{self, ClusterTrust};
-use crate::model::service::{
-    EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service, ServiceSpec,
-};
-use crate::model::status::Hold;
-use crate::model::task::{Address, Task, TaskState};
-use crate::model::volume::Claim;
+use crate::allocator::displaced;
+use crate::data::{NamedMount, local_data, named_mounts};
+use crate::mesh::MeshRecord;
+use crate::orchestrator::{satisfies_constraints, status};
+use crate::store::{Lease, Store};
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -344,7 +345,7 @@ impl Merge {
         // The start time comes from another clock, and the task gets a new creation time.
         let mut task =
             Task { spec_version: REPORTED_VERSION, not_before: None, ..reported.clone() };
-        task.status = crate::logic::manager::truncate_status(task.status);
+        task.status = crate::manager::truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
         if let Some(stopped) =
             self.store.task(task.id).filter(|it| it.desired >= TaskState::Shutdown)

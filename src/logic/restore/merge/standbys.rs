@@ -3,22 +3,23 @@
 //! After a takeover, the services wait for the node that took over, or for a promotion. The old
 //! node's return can hold them once more, so that the user has to deploy again.
 
-use super::Merge;
-use super::claims::stamp_on;
-use crate::base::id::{NodeId, ResourceId};
-use crate::logic::data::mounted_names;
-use crate::logic::restore::{hold_reason, resource_object};
-use crate::model::local_data::overlaps;
-use crate::model::node::{Node, NodeDescription};
-use crate::model::object::Object;
-use crate::model::standby::{
+use skep_base::id::{NodeId, ResourceId};
+use skep_model::local_data::overlaps;
+use skep_model::node::{Node, NodeDescription};
+use skep_model::object::Object;
+use skep_model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
-use crate::model::status::Hold;
-use crate::model::task::Task;
-use crate::model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
-use crate::model::volume_copy::BIND_LEVEL;
-use crate::model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
+use skep_model::status::Hold;
+use skep_model::task::Task;
+use skep_model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use skep_model::volume_copy::BIND_LEVEL;
+use skep_model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
+
+use super::Merge;
+use super::claims::stamp_on;
+use crate::data::mounted_names;
+use crate::restore::{hold_reason, resource_object};
 
 impl Merge {
     pub(super) fn add_standbys(&mut self, node: NodeId, copies: &[ReportedCopy]) {

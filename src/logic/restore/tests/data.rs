@@ -1,9 +1,10 @@
 //! Tests that cover volumes and bind sources alike, and what the user does before a node returns.
 
+use skep_model::local_data::DataLabels;
+use skep_model::object::ObjectId;
+use skep_model::service::{Mount, MountKind};
+
 use super::*;
-use crate::model::local_data::DataLabels;
-use crate::model::object::ObjectId;
-use crate::model::service::{Mount, MountKind};
 
 pub(super) const NAMES: [&str; 2] = ["db", "/srv/db"];
 

@@ -3,15 +3,16 @@
 mod data;
 mod moved_copies;
 
+use skep_base::id::{NetworkId, SecretId, ServiceId, TaskId};
+use skep_model::status::Wait;
+use skep_model::task::{Address, TaskState};
+use skep_model::volume::{self, NodeVolume};
+use skep_model::volume_copy::{Mismatch, Stamp};
+use skep_model::volume_move::{self, Phase, VolumeMove};
+
 use super::*;
-use crate::base::id::{NetworkId, SecretId, ServiceId, TaskId};
-use crate::logic::data::VolumeRecord;
-use crate::logic::fixture;
-use crate::model::status::Wait;
-use crate::model::task::{Address, TaskState};
-use crate::model::volume::{self, NodeVolume};
-use crate::model::volume_copy::{Mismatch, Stamp};
-use crate::model::volume_move::{self, Phase, VolumeMove};
+use crate::data::VolumeRecord;
+use crate::fixture;
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
 const WEB: ServiceId = ServiceId::new(1);
@@ -137,7 +138,7 @@ fn the_claim_follows_a_moved_volume_whichever_node_returns_first() {
 
 /// A task on node 3 of a service that the backup lacks, which writes to the volume `name`.
 fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
-    let service_name = crate::model::name::Name::new("new").unwrap();
+    let service_name = skep_model::name::Name::new("new").unwrap();
     let service = ServiceId::new(2);
     let mut task = Task { service, service_name, addresses: Vec::new(), ..task(12, 3) };
     task.spec.container.mounts = vec![fixture::volume(name, &[])];
@@ -225,7 +226,7 @@ fn a_task_of_another_slot_is_not_a_writer_of_the_volume() {
     };
     let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
     service.spec.task = slot(10, 2, 2).spec;
-    service.spec.mode = crate::model::service::Mode::Replicated { replicas: 2 };
+    service.spec.mode = skep_model::service::Mode::Replicated { replicas: 2 };
     let other_slot = Object::Task(Box::new(slot(10, 2, 2)));
     let mut store =
         restored(vec![Object::Service(Box::new(service)), other_slot, claimed(3, "db1", &[])]);
@@ -260,7 +261,7 @@ fn a_service_with_a_new_task_on_a_drained_node_is_held() {
 
 #[test]
 fn a_stateful_service_whose_address_was_reused_is_held_whichever_node_returns_first() {
-    let service_name = crate::model::name::Name::new("other").unwrap();
+    let service_name = skep_model::name::Name::new("other").unwrap();
     let other = Task { service: ServiceId::new(2), service_name, ..task(12, 3) };
     let mut stopped = Task { desired: TaskState::Shutdown, ..task(10, 2) };
     stopped.status.state = TaskState::Shutdown;
@@ -299,7 +300,7 @@ fn a_task_keeps_its_address_while_it_is_stopping() {
 
 #[test]
 fn a_task_that_must_not_run_twice_is_not_kept_beside_a_confirmed_one() {
-    use crate::model::service::OnDisconnect::{Keep, Stop};
+    use skep_model::service::OnDisconnect::{Keep, Stop};
     for (on_disconnect, is_confirmed, is_kept) in
         [(Stop, false, true), (Stop, true, false), (Keep, true, true)]
     {
@@ -369,7 +370,7 @@ fn a_reported_spec_gives_access_to_no_secret() {
     let created = Task {
         id: TaskId::new(12),
         service: ServiceId::new(2),
-        service_name: crate::model::name::Name::new("other").unwrap(),
+        service_name: skep_model::name::Name::new("other").unwrap(),
         addresses: Vec::new(),
         ..updated.clone()
     };
@@ -549,9 +550,9 @@ fn a_standby_fails_over_only_from_a_holder_that_has_reconnected() {
     let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
     report_copy(&mut store, 3, 900, 2, None);
     let mut record = store.standbys().remove(0);
-    record.copied.freshness = crate::model::standby::Freshness::Current;
+    record.copied.freshness = skep_model::standby::Freshness::Current;
     let is_refused = |store: &Store| {
-        let problem = crate::logic::standby::plan::Plan::of(&Catalog::new(store, None), &record)
+        let problem = crate::standby::plan::Plan::of(&Catalog::new(store, None), &record)
             .failover_problem(&record);
         problem.is_some_and(|it| it.contains("has not reconnected since the swarm was restored"))
     };
@@ -566,7 +567,7 @@ fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
     report_copy(&mut first, 3, 900, 2, None);
     let mut known = first.standbys().remove(0);
     known.is_unconfirmed = false;
-    let known = resource(7, crate::model::standby::RESOURCE_KIND, "900", known.encode().unwrap());
+    let known = resource(7, skep_model::standby::RESOURCE_KIND, "900", known.encode().unwrap());
     for (node, id, promotion, expected) in [
         (3, 900, None, &[(900, "behind", false)][..]),
         (3, 800, None, &[(900, "behind", false)]),
@@ -591,8 +592,8 @@ fn a_copy_whose_standby_was_removed_before_the_backup_changes_nothing() {
 
 #[test]
 fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the_restore() {
-    use crate::model::local_data::DataLabels;
-    use crate::model::service::{Mount, MountKind};
+    use skep_model::local_data::DataLabels;
+    use skep_model::service::{Mount, MountKind};
     for (is_after_restore, holder) in [(false, 3), (true, 2)] {
         let (mut store, mut other) =
             (restored(vec![claimed(2, "/srv", &[])]), restored(Vec::new()));
@@ -600,7 +601,7 @@ fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the
         let id = (epoch << volume_move::EPOCH_SHIFT) + 900;
         report_copy(&mut other, 3, id, 2, None);
         let payload = other.standbys()[0].encode().unwrap();
-        let standby = resource(7, crate::model::standby::RESOURCE_KIND, &id.to_string(), payload);
+        let standby = resource(7, skep_model::standby::RESOURCE_KIND, &id.to_string(), payload);
         let (source, propagation) = ("/srv".to_owned(), <_>::default());
         let kind = MountKind::Bind { source, propagation, non_recursive: false };
         let (mut service, mut old) = (Service::clone(store.service(WEB).unwrap()), task(11, 3));
@@ -636,7 +637,7 @@ fn a_scheduled_job_with_data_is_held_unless_its_last_run_had_the_same_definition
         [(vec![last_run(1, "old")], false), (vec![last_run(1, "new")], true), (vec![], true)]
     {
         let mut job = Service { job: Some(<_>::default()), ..fixture::service(1, "web") };
-        job.spec.mode = crate::model::service::Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
+        job.spec.mode = skep_model::service::Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
         (job.spec.schedule, job.spec.task) =
             (fixture::schedule("@hourly"), last_run(1, "old").spec);
         let ended =
@@ -655,7 +656,7 @@ fn a_scheduled_job_with_data_is_held_unless_its_last_run_had_the_same_definition
 fn an_idle_job_that_the_backup_lacks_is_reported() {
     let mut store = restored(Vec::new());
     let run =
-        Task { service_name: crate::model::name::Name::new("new").unwrap(), ..last_run(2, "new") };
+        Task { service_name: skep_model::name::Name::new("new").unwrap(), ..last_run(2, "new") };
     reconnect(&mut store, 2, vec![run.clone(), Task { id: TaskId::new(12), ..run }]);
     let stopped = read(&store).unwrap().stopped;
     assert!(matches!(&stopped[..], [text] if text.contains("deploy it again")), "{stopped:?}");

@@ -90,7 +90,7 @@ fn moved_copies_have_golden_bytes_and_are_left_out_below_level_13() {
     assert_eq!(state.encode(12), LocalState::default().encode(12));
     let bytes = state.encode(13).unwrap();
     let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    expect_test::expect_file!["../../../../../tests/data/wire/local-state-level-13.hex"]
+    expect_test::expect_file!["../../../../tests/data/wire/local-state-level-13.hex"]
         .assert_eq(&format!("{text}\n"));
     assert_eq!(LocalState::decode(&bytes), Ok(state));
 }

@@ -6,17 +6,19 @@ mod rebalance;
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Wall;
+use skep_model::node::{Availability, Node, NodeState, Platform};
+use skep_model::object::Object;
+use skep_model::object::Stored;
+use skep_model::resource::Generic;
+use skep_model::service::{Device, Port, Protocol, PublishMode};
+use skep_model::task::{Task, TaskState};
+
 use super::{NodeTable, Overlay, TASKS_PER_NODE_MAX, reservations_still_fit};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::store::{Effect, Store, Stored};
-use crate::model::node::{Availability, Node, NodeState, Platform};
-use crate::model::object::Object;
-use crate::model::resource::Generic;
-use crate::model::service::{Device, Port, Protocol, PublishMode};
-use crate::model::task::{Task, TaskState};
+use crate::fixture;
+use crate::store::{Effect, Store};
 
 /// Test cluster of ready nodes, numbered from 1, each with 4 CPUs and 1000 bytes of memory.
 pub(super) struct Harness {

@@ -1,20 +1,20 @@
 //! Property tests that compare the node table and its overlay with simple reference models.
 
 use proptest::prelude::*;
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry};
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::object::{Object, ObjectId};
+use skep_model::resource::Generic;
+use skep_model::service::PublishMode;
+use skep_model::task::{Task, TaskState};
 
 use super::node;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::scheduler::{NodeTable, Overlay};
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::entry::{Change, Entry};
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::object::{Object, ObjectId};
-use crate::model::resource::Generic;
-use crate::model::service::PublishMode;
-use crate::model::task::{Task, TaskState};
+use crate::fixture;
+use crate::scheduler::{NodeTable, Overlay};
+use crate::store::{INTERNAL_REQUEST, Store};
 
 const STATES: [TaskState; 7] = [
     TaskState::New,

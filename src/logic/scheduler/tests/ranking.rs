@@ -2,16 +2,18 @@
 
 use std::sync::Arc;
 
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Wall;
+use skep_model::load::NodeLoad;
+use skep_model::node::{Availability, Node};
+use skep_model::object::Stored;
+use skep_model::task::{Task, TaskState};
+
 use super::{Harness, node, placed};
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::scheduler::{FAILURES_MAX, FAILURES_WINDOW, NodeTable, Overlay};
-use crate::logic::store::{Effect, Stored};
-use crate::model::load::NodeLoad;
-use crate::model::node::{Availability, Node};
-use crate::model::task::{Task, TaskState};
+use crate::fixture;
+use crate::scheduler::{FAILURES_MAX, FAILURES_WINDOW, NodeTable, Overlay};
+use crate::store::Effect;
 
 const NOW: Wall = Wall(1_000_000_000_000);
 

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-
-use super::node;
-use crate::base::id::{NodeId, ServiceId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::scheduler::rebalance::{
-    LastMove, MOVE_TIMEOUT, REBALANCE_INTERVAL, RebalanceDecision, rebalance,
-};
-use crate::logic::scheduler::{NodeTable, Overlay};
-use crate::logic::store::{INTERNAL_REQUEST, Store};
-use crate::model::entry::{Change, Entry};
-use crate::model::node::NodeState;
-use crate::model::object::Object;
-use crate::model::service::{
+use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::entry::{Change, Entry};
+use skep_model::node::NodeState;
+use skep_model::object::Object;
+use skep_model::service::{
     Mode, Mount, MountKind, OnDisconnect, Propagation, Service, UpdateState, UpdateStatus,
 };
-use crate::model::task::{Task, TaskState};
+use skep_model::task::{Task, TaskState};
+
+use super::node;
+use crate::fixture;
+use crate::scheduler::rebalance::{
+    LastMove, MOVE_TIMEOUT, REBALANCE_INTERVAL, RebalanceDecision, rebalance,
+};
+use crate::scheduler::{NodeTable, Overlay};
+use crate::store::{INTERNAL_REQUEST, Store};
 
 const SERVICE: ServiceId = ServiceId::new(1);
 

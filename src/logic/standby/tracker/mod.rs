@@ -2,24 +2,25 @@
 
 mod planned;
 
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
+use skep_model::lease::format_span;
+use skep_model::node::NodeState;
+use skep_model::restore_point::Reason;
+use skep_model::standby::{
+    Copied, FailureKind, Freshness, Goal, NodeAction, Phase, PromotionKind, Standby,
+    StandbyCommand, Summary,
+};
+use skep_model::volume_move::EPOCH_SHIFT;
+
 use super::Context;
 use super::destination::{self, Destination};
 use super::health::{Health, RECHECK_INTERVAL};
 use super::io::{Action, Operation, Output, Status};
 use super::plan::{Plan, node_name};
 use super::rounds::Rounds;
-use crate::base::id::NodeId;
-use crate::base::time::{Span, Time};
-use crate::logic::manager::io::CommandError;
-use crate::logic::volume_moves::io::Failure;
-use crate::model::lease::format_span;
-use crate::model::node::NodeState;
-use crate::model::restore_point::Reason;
-use crate::model::standby::{
-    Copied, FailureKind, Freshness, Goal, NodeAction, Phase, PromotionKind, Standby,
-    StandbyCommand, Summary,
-};
-use crate::model::volume_move::EPOCH_SHIFT;
+use crate::manager::io::CommandError;
+use crate::volume_moves::io::Failure;
 
 /// The delay before a failed job or a refused command is repeated.
 const RETRY_DELAY: Span = Span::from_secs(1);

@@ -1,13 +1,14 @@
 //! The jobs of planned work: the two phases around a switchover, and the shutdown of the holder.
 
+use skep_base::id::NodeId;
+use skep_model::restore_point::Reason;
+use skep_model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase};
+use skep_model::volume::argument;
+
 use super::{OUTAGE_MAX, Tracker, absence};
-use crate::base::id::NodeId;
-use crate::logic::standby::Context;
-use crate::logic::standby::io::Action;
-use crate::logic::standby::plan::{DISPLACED, node_name};
-use crate::model::restore_point::Reason;
-use crate::model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase};
-use crate::model::volume::argument;
+use crate::standby::Context;
+use crate::standby::io::Action;
+use crate::standby::plan::{DISPLACED, node_name};
 
 impl Tracker {
     /// The job of `Verifying`.
@@ -81,7 +82,7 @@ impl Tracker {
         self.abort(FailureKind::Other, error, cx);
     }
 
-    pub(in crate::logic::standby) fn request_last_round(
+    pub(in crate::standby) fn request_last_round(
         &mut self,
         node: NodeId,
         token: u64,
@@ -101,10 +102,7 @@ impl Tracker {
     }
 
     /// `Ok(false)` also while the store has yet to record that the copy has caught up.
-    pub(in crate::logic::standby) fn last_round_result(
-        &self,
-        node: NodeId,
-    ) -> Result<bool, String> {
+    pub(in crate::standby) fn last_round_result(&self, node: NodeId) -> Result<bool, String> {
         if !self.is_held_by(node) {
             return Ok(true);
         }

@@ -4,15 +4,15 @@
 //! feature level of the new field in `model::encoding::schema`.
 
 use expect_test::{ExpectFile, expect_file};
+use skep_base::error_chain;
+use skep_base::id::RequestId;
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry};
+use skep_model::fixture as sample;
+use skep_model::object::Object;
 
-use crate::base::error_chain;
-use crate::base::id::RequestId;
-use crate::base::time::Wall;
-use crate::logic::codec;
-use crate::logic::store::Store;
-use crate::model::entry::{Change, Entry};
-use crate::model::fixture as sample;
-use crate::model::object::Object;
+use crate::codec;
+use crate::store::Store;
 
 /// Formats as hex, 32 bytes per line.
 fn hex(bytes: &[u8]) -> String {
@@ -38,7 +38,7 @@ fn store(objects: Vec<Object>) -> Store {
 
 #[test]
 fn entries() {
-    let current = expect_file!["../../../../../tests/data/wire/store-entry-3.hex"];
+    let current = expect_file!["../../../../tests/data/wire/store-entry-3.hex"];
     let entry = sample::entry(sample::objects());
     current.assert_eq(&hex(&codec::encode_entry(&entry, 1).unwrap()));
     assert_eq!(codec::decode_entry(&bytes_of(&current)).unwrap(), entry);
@@ -46,7 +46,7 @@ fn entries() {
 
 #[test]
 fn snapshots() {
-    let current = expect_file!["../../../../../tests/data/wire/store-snapshot-3.hex"];
+    let current = expect_file!["../../../../tests/data/wire/store-snapshot-3.hex"];
     let all = store(sample::objects());
     current.assert_eq(&hex(&all.snapshot().unwrap()));
     assert_eq!(Store::restore(&bytes_of(&current)).unwrap().hash(), all.hash());
@@ -54,8 +54,8 @@ fn snapshots() {
 
 #[test]
 fn pre_release_formats_are_refused_with_a_remedy() {
-    let entry = bytes_of(&expect_file!["../../../../../tests/data/wire/store-entry-2.hex"]);
-    let snapshot = bytes_of(&expect_file!["../../../../../tests/data/wire/store-snapshot-2.hex"]);
+    let entry = bytes_of(&expect_file!["../../../../tests/data/wire/store-entry-2.hex"]);
+    let snapshot = bytes_of(&expect_file!["../../../../tests/data/wire/store-snapshot-2.hex"]);
     for error in [
         error_chain::format(&codec::decode_entry(&entry).unwrap_err()),
         error_chain::format(&Store::restore(&snapshot).unwrap_err()),

@@ -3,14 +3,15 @@
 mod golden;
 mod property;
 
+use skep_base::id::{ClusterId, NetworkId, RequestId, ServiceId, TaskId};
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry, Precondition};
+use skep_model::fixture as sample;
+use skep_model::object::{Object, ObjectId};
+use skep_model::task::{Address, Task};
+
 use super::{ApplyResult, INTERNAL_REQUEST, Lease, RESULT_CACHE_MAX, Store};
-use crate::base::id::{ClusterId, NetworkId, RequestId, ServiceId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::model::entry::{Change, Entry, Precondition};
-use crate::model::fixture as sample;
-use crate::model::object::{Object, ObjectId};
-use crate::model::task::{Address, Task};
+use crate::fixture;
 
 fn entry(request: u128, preconditions: Vec<Precondition>, changes: Vec<Change>) -> Entry {
     Entry { request: RequestId::new(request), time: Wall(5), preconditions, changes }

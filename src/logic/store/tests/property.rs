@@ -5,21 +5,21 @@ use std::net::Ipv4Addr;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
-use crate::base::time::Wall;
-use crate::logic::store::{INTERNAL_REQUEST, Lease, Store};
-use crate::logic::{codec, fixture};
-use crate::model::entry::{Change, Entry, Precondition};
-use crate::model::fixture as sample;
-use crate::model::object::{Object, ObjectId};
-use crate::model::payload::{Config, FileRef, Secret};
-use crate::model::resource::Resource;
-use crate::model::service::{NetworkAttachment, Service};
-use crate::model::task::{Address, Task};
+use skep_base::time::Wall;
+use skep_model::entry::{Change, Entry, Precondition};
+use skep_model::fixture as sample;
+use skep_model::object::{Object, ObjectId};
+use skep_model::payload::{Config, FileRef, Secret};
+use skep_model::resource::Resource;
+use skep_model::service::{NetworkAttachment, Service};
+use skep_model::task::{Address, Task};
+
+use crate::store::{INTERNAL_REQUEST, Lease, Store};
+use crate::{codec, fixture};
 
 /// Upper bound for ids and names. Small, so that writes collide.
 const IDS: u128 = 4;
@@ -273,7 +273,7 @@ fn check_names(store: &Store, model: &Model, name: &str) {
     let found = store.networks().find(|it| it.name == name).map(|it| it.id);
     assert_eq!(store.network_named(name).map(|it| it.id), found);
     let found = first(&|it| matches!(it, Object::Service(it) if it.spec.name.as_str() == name));
-    let by_name = store.service_named(&crate::model::name::Name::new(name).unwrap());
+    let by_name = store.service_named(&skep_model::name::Name::new(name).unwrap());
     assert_eq!(by_name.map(|it| ObjectId::Service(it.id)), found);
     let found = first(&|it| matches!(it, Object::Secret(it) if it.name == name));
     assert_eq!(store.secret_named(name).map(|it| ObjectId::Secret(it.id)), found);

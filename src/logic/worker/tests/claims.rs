@@ -2,19 +2,18 @@
 
 use std::sync::Arc;
 
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::local_data::LABEL_KEEPS_IMAGE_VOLUMES;
+use skep_model::service::STOP_GRACE;
+use skep_model::service::{Mount, MountKind};
+use skep_model::task::{Task, TaskState};
+use skep_model::volume_copy::{ClaimedCopy, Claims};
+
 use super::{config, fence};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::Assignments;
-use crate::logic::worker::Worker;
-use crate::logic::worker::io::{
-    Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask,
-};
-use crate::model::local_data::LABEL_KEEPS_IMAGE_VOLUMES;
-use crate::model::service::STOP_GRACE;
-use crate::model::service::{Mount, MountKind};
-use crate::model::task::{Task, TaskState};
-use crate::model::volume_copy::{ClaimedCopy, Claims};
+use crate::fixture;
+use crate::manager::io::Assignments;
+use crate::worker::Worker;
+use crate::worker::io::{Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
 
 const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 

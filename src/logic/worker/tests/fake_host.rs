@@ -1,13 +1,14 @@
 //! The simulated host for the worker's randomized tests: task directories, containers and
 //! spontaneous events.
 
+use skep_base::id::TaskId;
+
 use super::property::World;
 use super::{config, fence};
-use crate::base::id::TaskId;
-use crate::logic::worker::io::{
+use crate::worker::io::{
     Action, Exit, Input, Outcome, PersistedTask, ProbeResult, RecoveredContainer, RecoveredTask,
 };
-use crate::logic::worker::{HealthCheck, Worker};
+use crate::worker::{HealthCheck, Worker};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Container {

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use skep_base::id::{SecretId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::protocol::delivery::{Content, Contents, Delivery, Key};
+use skep_model::task::{Task, TaskState};
+
 use super::{config, fence};
-use crate::base::id::{SecretId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::Assignments;
-use crate::logic::worker::Worker;
-use crate::logic::worker::io::{Action, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
-use crate::logic::worker::session::LOCAL_RESTART_DELAY;
-use crate::logic::worker::session::STARTUP_HOLD;
-use crate::model::protocol::delivery::{Content, Contents, Delivery, Key};
-use crate::model::task::{Task, TaskState};
+use crate::fixture;
+use crate::manager::io::Assignments;
+use crate::worker::Worker;
+use crate::worker::io::{Action, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
+use crate::worker::session::LOCAL_RESTART_DELAY;
+use crate::worker::session::STARTUP_HOLD;
 
 struct Node {
     worker: Worker,

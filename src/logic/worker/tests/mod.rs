@@ -39,6 +39,15 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use expect_test::expect_file;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::cluster::Fence;
+use skep_model::network::Network;
+use skep_model::node::NodeDescription;
+use skep_model::protocol::route::{ListenKey, RouteTable};
+use skep_model::service::{Protocol, PublishMode};
+use skep_model::task::{Address, Task, TaskState, TaskStatus};
 
 use self::script_helpers::{apply_options, format_action, format_listener, parse_interface};
 use super::io::{
@@ -46,17 +55,9 @@ use super::io::{
     RecoveredContainer, RecoveredTask, RefusedPort,
 };
 use super::{HealthCheck, Worker};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::{Adopted, Assignments, Fence, Report};
-use crate::logic::mesh::{MeshRecord, PublishedPort, RecordKey, Update};
-use crate::model::network::Network;
-use crate::model::node::NodeDescription;
-use crate::model::protocol::route::{ListenKey, RouteTable};
-use crate::model::service::{Protocol, PublishMode};
-use crate::model::task::{Address, Task, TaskState, TaskStatus};
+use crate::fixture;
+use crate::manager::io::{Adopted, Assignments, Report};
+use crate::mesh::{MeshRecord, PublishedPort, RecordKey, Update};
 
 const NETWORK: NetworkId = NetworkId::new(1);
 
@@ -523,8 +524,8 @@ macro_rules! scripts {
     ($($name:ident),* $(,)?) => { $(
         #[test]
         fn $name() {
-            let path = concat!("../../../../../tests/data/logic/worker/", stringify!($name), ".txt");
-            run_script(include_str!(concat!("../../../../../tests/data/logic/worker/", stringify!($name), ".txt")), &expect_file![path]);
+            let path = concat!("../../../../tests/data/logic/worker/", stringify!($name), ".txt");
+            run_script(include_str!(concat!("../../../../tests/data/logic/worker/", stringify!($name), ".txt")), &expect_file![path]);
         }
     )* };
 }

@@ -1,11 +1,12 @@
 //! Tests of the worker's handling of task networks.
 
-use crate::base::id::NodeId;
-use crate::base::time::Wall;
-use crate::logic::fixture;
-use crate::logic::worker::*;
-use crate::model::node::NodeDescription;
-use crate::model::task::{Address, Task};
+use skep_base::id::NodeId;
+use skep_base::time::Wall;
+use skep_model::node::NodeDescription;
+use skep_model::task::{Address, Task};
+
+use crate::fixture;
+use crate::worker::*;
 
 #[test]
 fn removed_network_is_kept_while_a_local_task_uses_it() {

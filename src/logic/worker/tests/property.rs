@@ -5,20 +5,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::id::TaskId;
+use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::protocol::route::ListenKey;
+use skep_model::service::{Health, OnDisconnect, Protocol, PublishMode};
+use skep_model::task::{LEASE, LEASE_GRACE_MAX, Task, TaskState};
 
 use super::fake_host::{Container, TaskDir};
 use super::{config, fence, network, task};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::id::TaskId;
-use crate::base::time::{Now, Span, Time, Wall};
-use crate::logic::fixture;
-use crate::logic::manager::io::{Adopted, Assignments, Report};
-use crate::logic::worker::Worker;
-use crate::logic::worker::io::{Action, Input, Output, PersistedTask, Prepare, RefusedPort};
-use crate::logic::worker::session::LOCAL_RESTART_DELAY;
-use crate::model::protocol::route::ListenKey;
-use crate::model::service::{Health, OnDisconnect, Protocol, PublishMode};
-use crate::model::task::{LEASE, LEASE_GRACE_MAX, Task, TaskState};
+use crate::fixture;
+use crate::manager::io::{Adopted, Assignments, Report};
+use crate::worker::Worker;
+use crate::worker::io::{Action, Input, Output, PersistedTask, Prepare, RefusedPort};
+use crate::worker::session::LOCAL_RESTART_DELAY;
 
 /// A random event. A task number refers to the newest member of its chain.
 #[derive(Clone, Debug)]
@@ -270,7 +270,7 @@ impl World {
         for chain in report.adopted {
             let ended = chain.ended.iter().all(|(_, status)| status.state.is_terminal());
             assert!(ended && chain.task.adopted_from == Some(chain.base), "{chain:#?}");
-            assert!(chain.ended.len() <= crate::logic::worker::CHAIN_MAX, "{chain:#?}");
+            assert!(chain.ended.len() <= crate::worker::CHAIN_MAX, "{chain:#?}");
             self.chains.insert(chain.base, chain);
         }
     }
@@ -454,9 +454,9 @@ fn is_leased(task: &Task) -> bool {
     task.spec.on_disconnect == OnDisconnect::Stop
 }
 
-fn address_of(task: &Task) -> crate::model::task::Address {
+fn address_of(task: &Task) -> skep_model::task::Address {
     let last = u8::try_from(task.slot).unwrap();
-    crate::model::task::Address { network: network().id, address: [10, 0, 0, last].into() }
+    skep_model::task::Address { network: network().id, address: [10, 0, 0, last].into() }
 }
 
 fn event() -> impl Strategy<Value = Event> {

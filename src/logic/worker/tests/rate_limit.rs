@@ -1,9 +1,10 @@
 //! Tests of the rate limit on rebuilds of the route table.
 
+use skep_base::id::ServiceId;
+use skep_model::protocol::route::OverlayRoute;
+
 use super::*;
-use crate::base::id::ServiceId;
-use crate::logic::worker::routes::REBUILD_INTERVAL_MAX;
-use crate::model::protocol::route::OverlayRoute;
+use crate::worker::routes::REBUILD_INTERVAL_MAX;
 
 const OVERLAY: NetworkId = NetworkId::new(2);
 

@@ -1,20 +1,21 @@
 //! Parsing and formatting helpers for the worker's test scripts.
 
-use crate::model::lease::Lease;
-use crate::model::local_data::DataLabels;
-use crate::model::service::{Mount, MountKind};
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::name;
-use crate::base::id::NetworkId;
-use crate::base::time::Span;
-use crate::logic::fixture;
-use crate::logic::worker::io::Action;
-use crate::model::protocol::route::{Backend, Listener};
-use crate::model::service::{
+use skep_base::id::NetworkId;
+use skep_base::time::Span;
+use skep_model::lease::Lease;
+use skep_model::local_data::DataLabels;
+use skep_model::protocol::route::{Backend, Listener};
+use skep_model::service::{
     Health, NetworkAttachment, OnDisconnect, Port, PublishMode, RestartCondition,
 };
-use crate::model::task::{Address, Task, TaskState};
+use skep_model::service::{Mount, MountKind};
+use skep_model::task::{Address, Task, TaskState};
+
+use super::name;
+use crate::fixture;
+use crate::worker::io::Action;
 
 /// An overlay network for task-to-task traffic.
 const BACKEND_NETWORK: NetworkId = NetworkId::new(2);

@@ -9,25 +9,25 @@ use std::fmt;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::schema;
+use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::id::NodeId;
 
-use crate::base::id::NodeId;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::schema;
-use crate::model::encoding::schema::BASE_LEVEL;
-use crate::model::protocol::route::{
+use crate::protocol::route::{
     LISTENERS_MAX, ListenKey, Listener, OVERLAY_MAX, OverlayKey, OverlayRoute,
 };
 
 pub mod parts;
 
 /// The newest version of any kind.
-pub const VERSION: u8 = 2;
+pub(crate) const VERSION: u8 = 2;
 
 /// The low bits of the version identify the layout. The others hold the feature level minus one.
 const LAYOUT_BITS: u8 = 3;
 
 /// Header size: kind, version and length.
-pub const HEADER_BYTES: usize = 6;
+pub(crate) const HEADER_BYTES: usize = 6;
 
 /// Maximum packet size. One listener with all its backends fits.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;

@@ -4,8 +4,8 @@
 
 use serde::Serialize;
 
-use crate::model::protocol::control::{Change, PACKET_BYTES_MAX, RouteStats, Stats, Totals};
-use crate::model::protocol::route::{
+use crate::protocol::control::{Change, PACKET_BYTES_MAX, RouteStats, Stats, Totals};
+use crate::protocol::route::{
     BACKENDS_MAX, LISTENERS_MAX, OVERLAY_MAX, RouteDelta, RouteError, RouteTable,
 };
 

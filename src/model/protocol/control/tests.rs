@@ -3,14 +3,14 @@
 use std::net::{IpAddr, SocketAddr};
 
 use proptest::prelude::*;
+use skep_base::id::{NetworkId, NodeId, TaskId};
 
 use super::parts::{Reassembler, ReassemblyError, changes, stats};
 use super::*;
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::model::protocol::route::{BACKENDS_MAX, Backend, RouteDelta, RouteTable, Source};
-use crate::model::service::{Protocol, PublishMode};
+use crate::protocol::route::{BACKENDS_MAX, Backend, RouteDelta, RouteTable, Source};
+use crate::service::{Protocol, PublishMode};
 
-const GOLDEN: &str = include_str!("../../../../../tests/data/wire/control-v2.txt");
+const GOLDEN: &str = include_str!("../../../../tests/data/wire/control-v2.txt");
 
 fn key(port: u16) -> ListenKey {
     ListenKey { ip: Some("10.1.2.3".parse().unwrap()), port, protocol: Protocol::Udp }

@@ -4,10 +4,12 @@
 //! To add a call, add a row to `calls!`, declare its messages in `message.rs` and their frame kinds
 //! in `model::encoding::wire`, and handle it in `daemon::rpc`. `host::peers` needs no change.
 
+use skep_base::encoding::wire::Kind;
+
+use super::message::kinds;
 use super::{Caller, Refusal};
-use crate::model::encoding::wire::Kind;
-use crate::model::node::Role;
-use crate::model::security::validity::ExpiryStatus;
+use crate::node::Role;
+use crate::security::validity::ExpiryStatus;
 
 /// One row of the table.
 struct CallSpec {
@@ -91,8 +93,8 @@ calls! {
     Join {
         number: 1,
         access: Access::Anyone,
-        requests: &[Kind::PEER_JOIN],
-        responses: &[Kind::PEER_JOINED],
+        requests: &[kinds::PEER_JOIN],
+        responses: &[kinds::PEER_JOINED],
         exchange: Exchange::Single,
         origin: CallOrigin::Daemon,
     }
@@ -100,8 +102,8 @@ calls! {
     Renew {
         number: 2,
         access: Access::MemberEvenIfExpired,
-        requests: &[Kind::PEER_RENEW],
-        responses: &[Kind::PEER_RENEWED],
+        requests: &[kinds::PEER_RENEW],
+        responses: &[kinds::PEER_RENEWED],
         exchange: Exchange::Single,
         origin: CallOrigin::Daemon,
     }
@@ -109,7 +111,7 @@ calls! {
     Raft {
         number: 3,
         access: Access::Manager,
-        requests: &[Kind::PEER_RAFT, Kind::PEER_PING],
+        requests: &[kinds::PEER_RAFT, kinds::PEER_PING],
         responses: &[],
         exchange: Exchange::StreamWithKeepAlive,
         origin: CallOrigin::Daemon,
@@ -119,19 +121,19 @@ calls! {
         number: 4,
         access: Access::Member,
         requests: &[
-            Kind::PEER_REGISTER,
-            Kind::PEER_PART,
-            Kind::PEER_REPORT,
-            Kind::PEER_PING,
-            Kind::PEER_RESTARTING,
-            Kind::PEER_SHUTTING_DOWN,
+            kinds::PEER_REGISTER,
+            kinds::PEER_PART,
+            kinds::PEER_REPORT,
+            kinds::PEER_PING,
+            kinds::PEER_RESTARTING,
+            kinds::PEER_SHUTTING_DOWN,
         ],
         responses: &[
-            Kind::PEER_PART,
-            Kind::PEER_ASSIGN,
-            Kind::PEER_MESH,
-            Kind::PEER_SESSION_UPDATE,
-            Kind::PEER_PONG,
+            kinds::PEER_PART,
+            kinds::PEER_ASSIGN,
+            kinds::PEER_MESH,
+            kinds::PEER_SESSION_UPDATE,
+            kinds::PEER_PONG,
         ],
         exchange: Exchange::StreamWithHeartbeat,
         origin: CallOrigin::Daemon,
@@ -140,8 +142,8 @@ calls! {
     Forward {
         number: 5,
         access: Access::Manager,
-        requests: &[Kind::PEER_FORWARD],
-        responses: &[Kind::PEER_FORWARDED],
+        requests: &[kinds::PEER_FORWARD],
+        responses: &[kinds::PEER_FORWARDED],
         exchange: Exchange::Stream,
         origin: CallOrigin::Daemon,
     }
@@ -149,8 +151,8 @@ calls! {
     Logs {
         number: 16,
         access: Access::Manager,
-        requests: &[Kind::PEER_LOGS_REQUEST],
-        responses: &[Kind::PEER_LOGS, Kind::PEER_LOGS_END],
+        requests: &[kinds::PEER_LOGS_REQUEST],
+        responses: &[kinds::PEER_LOGS, kinds::PEER_LOGS_END],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -158,8 +160,8 @@ calls! {
     Exec {
         number: 17,
         access: Access::Manager,
-        requests: &[Kind::PEER_EXEC_REQUEST, Kind::PEER_EXEC],
-        responses: &[Kind::PEER_EXEC],
+        requests: &[kinds::PEER_EXEC_REQUEST, kinds::PEER_EXEC],
+        responses: &[kinds::PEER_EXEC],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -169,8 +171,8 @@ calls! {
     Volumes {
         number: 18,
         access: Access::Member,
-        requests: &[Kind::PEER_VOLUME_NAMES],
-        responses: &[Kind::PEER_VOLUME_NAMES],
+        requests: &[kinds::PEER_VOLUME_NAMES],
+        responses: &[kinds::PEER_VOLUME_NAMES],
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
@@ -179,8 +181,8 @@ calls! {
     ImageUses {
         number: 24,
         access: Access::Member,
-        requests: &[Kind::PEER_IMAGE_NAMES],
-        responses: &[Kind::PEER_IMAGE_USES],
+        requests: &[kinds::PEER_IMAGE_NAMES],
+        responses: &[kinds::PEER_IMAGE_USES],
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
@@ -189,8 +191,8 @@ calls! {
     Images {
         number: 19,
         access: Access::Manager,
-        requests: &[Kind::PEER_CHECK_IMAGES],
-        responses: &[Kind::PEER_IMAGES_STALE],
+        requests: &[kinds::PEER_CHECK_IMAGES],
+        responses: &[kinds::PEER_IMAGES_STALE],
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
@@ -199,8 +201,8 @@ calls! {
     ProbeAddress {
         number: 34,
         access: Access::Manager,
-        requests: &[Kind::PEER_PROBE_ADDRESS],
-        responses: &[Kind::PEER_ADDRESS_PROBED],
+        requests: &[kinds::PEER_PROBE_ADDRESS],
+        responses: &[kinds::PEER_ADDRESS_PROBED],
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
@@ -208,8 +210,8 @@ calls! {
     LocalState {
         number: 30,
         access: Access::Manager,
-        requests: &[Kind::PEER_LOCAL_STATE_REQUEST],
-        responses: &[Kind::PEER_PART],
+        requests: &[kinds::PEER_LOCAL_STATE_REQUEST],
+        responses: &[kinds::PEER_PART],
         exchange: Exchange::Stream,
         origin: CallOrigin::Daemon,
     }
@@ -218,8 +220,8 @@ calls! {
     OfferLocalState {
         number: 37,
         access: Access::Member,
-        requests: &[Kind::PEER_PART, Kind::PEER_REFUSED],
-        responses: &[Kind::PEER_LOCAL_STATE_REQUEST],
+        requests: &[kinds::PEER_PART, kinds::PEER_REFUSED],
+        responses: &[kinds::PEER_LOCAL_STATE_REQUEST],
         exchange: Exchange::Stream,
         origin: CallOrigin::Daemon,
     }
@@ -227,8 +229,8 @@ calls! {
     Reachability {
         number: 36,
         access: Access::Member,
-        requests: &[Kind::PEER_DIAL_BACK],
-        responses: &[Kind::PEER_DIAL_BACK_RESULT],
+        requests: &[kinds::PEER_DIAL_BACK],
+        responses: &[kinds::PEER_DIAL_BACK_RESULT],
         exchange: Exchange::Single,
         origin: CallOrigin::Daemon,
     }
@@ -237,8 +239,8 @@ calls! {
     LastRounds {
         number: 41,
         access: Access::Member,
-        requests: &[Kind::PEER_LAST_ROUNDS],
-        responses: &[Kind::PEER_LAST_ROUNDS_ENDED],
+        requests: &[kinds::PEER_LAST_ROUNDS],
+        responses: &[kinds::PEER_LAST_ROUNDS_ENDED],
         exchange: Exchange::Single,
         origin: CallOrigin::Daemon,
     }
@@ -247,8 +249,8 @@ calls! {
     Api {
         number: 20,
         access: Access::Manager,
-        requests: &[Kind::PEER_EXEC],
-        responses: &[Kind::PEER_EXEC],
+        requests: &[kinds::PEER_EXEC],
+        responses: &[kinds::PEER_EXEC],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -257,8 +259,8 @@ calls! {
     Inventory {
         number: 21,
         access: Access::Manager,
-        requests: &[Kind::PEER_IMAGE_COMMAND],
-        responses: &[Kind::PEER_INVENTORY, Kind::PEER_PING],
+        requests: &[kinds::PEER_IMAGE_COMMAND],
+        responses: &[kinds::PEER_INVENTORY, kinds::PEER_PING],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -266,8 +268,8 @@ calls! {
     Locate {
         number: 22,
         access: Access::Member,
-        requests: &[Kind::PEER_IMAGE_REQUEST],
-        responses: &[Kind::PEER_IMAGE_RESPONSE],
+        requests: &[kinds::PEER_IMAGE_REQUEST],
+        responses: &[kinds::PEER_IMAGE_RESPONSE],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -275,8 +277,8 @@ calls! {
     Blob {
         number: 23,
         access: Access::Member,
-        requests: &[Kind::PEER_BLOB_REQUEST, Kind::PEER_EXEC],
-        responses: &[Kind::PEER_EXEC],
+        requests: &[kinds::PEER_BLOB_REQUEST, kinds::PEER_EXEC],
+        responses: &[kinds::PEER_EXEC],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,
     }
@@ -345,7 +347,7 @@ impl Call {
     pub fn allows_frame(self, kind: Kind, from: Side) -> bool {
         match from {
             Side::Caller => self.spec().requests.contains(&kind),
-            Side::Responder => kind == Kind::PEER_REFUSED || self.spec().responses.contains(&kind),
+            Side::Responder => kind == kinds::PEER_REFUSED || self.spec().responses.contains(&kind),
         }
     }
 }

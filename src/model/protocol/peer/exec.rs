@@ -6,8 +6,7 @@
 //! the client used the detach keys or started it detached.
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::TaskId;
+use skep_base::id::TaskId;
 
 /// Maximum size of one stream chunk.
 pub const EXEC_BYTES_MAX: usize = 32 << 10;

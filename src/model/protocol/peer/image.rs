@@ -12,9 +12,9 @@
 //! ```
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::NodeId;
 
-use crate::base::id::NodeId;
-use crate::model::image::digest::Digest;
+use crate::image::digest::Digest;
 
 /// A node's request to the leader. `name` is an image exactly as one of the node's tasks has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

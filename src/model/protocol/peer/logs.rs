@@ -5,8 +5,7 @@
 //! those streams. It reports unreachable nodes, and retries them while the client follows the log.
 
 use serde::{Deserialize, Serialize};
-
-use crate::base::id::TaskId;
+use skep_base::id::TaskId;
 
 /// Maximum number of tasks per request; a node rejects more.
 pub const LOG_TASKS_MAX: usize = 256;

@@ -2,17 +2,18 @@
 
 use std::net::Ipv4Addr;
 
+use skep_base::collections::BTreeSet;
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::{Frame, Kind, WireError};
+use skep_base::id::TaskId;
+
 use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
     Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
 };
-use crate::base::collections::BTreeSet;
-use crate::base::id::TaskId;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::{Frame, Kind, WireError};
-use crate::model::floating_ip::ProbeReport;
-use crate::model::image::collection::{ImageNames, ImageUses};
-use crate::model::image::inventory::Inventory;
+use crate::floating_ip::ProbeReport;
+use crate::image::collection::{ImageNames, ImageUses};
+use crate::image::inventory::Inventory;
 
 /// Size limit of frames with a few numbers or a refusal.
 const SMALL_BYTES_MAX: usize = 4 << 10;
@@ -43,10 +44,13 @@ macro_rules! messages {
         )* }
         empty { $($(#[$e_doc:meta])* $empty:ident = $e_kind:ident($e_id:literal), $e_max:ident;)* }
     ) => {
-        impl Kind {
-            $(pub const $t_kind: Self = Self($t_id);)*
-            $(pub const $o_kind: Self = Self($o_id);)*
-            $(pub const $e_kind: Self = Self($e_id);)*
+        /// The frame kind of each message.
+        pub mod kinds {
+            use super::Kind;
+
+            $(pub const $t_kind: Kind = Kind($t_id);)*
+            $(pub const $o_kind: Kind = Kind($o_id);)*
+            $(pub const $e_kind: Kind = Kind($e_id);)*
         }
 
         /// The content of one frame.
@@ -61,9 +65,9 @@ macro_rules! messages {
         #[must_use]
         pub const fn limit(kind: Kind) -> usize {
             match kind {
-                $(Kind::$t_kind => $t_max,)*
-                $(Kind::$o_kind => $o_max,)*
-                $(Kind::$e_kind => $e_max,)*
+                $(kinds::$t_kind => $t_max,)*
+                $(kinds::$o_kind => $o_max,)*
+                $(kinds::$e_kind => $e_max,)*
                 _ => 0,
             }
         }
@@ -73,9 +77,9 @@ macro_rules! messages {
             #[must_use]
             pub const fn kind(&self) -> Kind {
                 match self {
-                    $(Self::$typed(_) => Kind::$t_kind,)*
-                    $(Self::$opaque(_) => Kind::$o_kind,)*
-                    $(Self::$empty => Kind::$e_kind,)*
+                    $(Self::$typed(_) => kinds::$t_kind,)*
+                    $(Self::$opaque(_) => kinds::$o_kind,)*
+                    $(Self::$empty => kinds::$e_kind,)*
                 }
             }
 
@@ -101,9 +105,9 @@ macro_rules! messages {
             pub fn decode(frame: &Frame<'_>) -> Result<Self, WireError> {
                 let (kind, version) = (frame.kind, FRAME_VERSION);
                 match kind {
-                    $(Kind::$t_kind => frame.decode(kind, version).map(Self::$typed),)*
-                    $(Kind::$o_kind => Ok(Self::$opaque(frame.raw(kind, version)?.to_vec())),)*
-                    $(Kind::$e_kind => frame.decode(kind, version).map(|()| Self::$empty),)*
+                    $(kinds::$t_kind => frame.decode(kind, version).map(Self::$typed),)*
+                    $(kinds::$o_kind => Ok(Self::$opaque(frame.raw(kind, version)?.to_vec())),)*
+                    $(kinds::$e_kind => frame.decode(kind, version).map(|()| Self::$empty),)*
                     _ => Err(WireError::Unknown { kind, version: frame.version }),
                 }
             }

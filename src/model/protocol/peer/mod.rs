@@ -17,6 +17,10 @@ mod logs;
 mod message;
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::schema::{Advisory, BASE_LEVEL};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
 
 pub use self::call::Exchange;
 pub use self::call::{Call, CallOrigin, Side};
@@ -26,14 +30,10 @@ pub use self::image::{BlobRequest, ImageCommand, ImageRequest, ImageResponse, So
 pub use self::logs::LOG_TASKS_MAX;
 pub use self::logs::{LogsRequest, TaskLine};
 pub use self::message::MEMBER_BYTES_MAX;
-pub use self::message::{Message, limit};
-use crate::base::id::{ClusterId, NodeId};
-use crate::base::time::Wall;
-use crate::model::cluster::FEATURE_LEVEL;
-use crate::model::encoding::schema::{Advisory, BASE_LEVEL};
-use crate::model::node::{Availability, NodeState, Role};
-use crate::model::security::join_token::RootDigest;
-use crate::model::security::validity::ExpiryStatus;
+pub use self::message::{Message, kinds, limit};
+use crate::node::{Availability, NodeState, Role};
+use crate::security::join_token::RootDigest;
+use crate::security::validity::ExpiryStatus;
 
 /// The newest protocol version of this release. Each feature level adds one, so the handshake
 /// gives both nodes the highest level that they share.
@@ -253,7 +253,7 @@ pub struct Registration {
     pub restarted: bool,
     /// The highest fence that the node has accepted. It shows whether the store is older.
     #[serde(with = "Advisory::<7>")]
-    pub fence: crate::model::cluster::Fence,
+    pub fence: crate::cluster::Fence,
 }
 
 /// A session update from the leader, other than assignments.

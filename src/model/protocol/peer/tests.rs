@@ -1,10 +1,12 @@
 //! Tests of call authorization, and golden bytes for every frame.
 
+use skep_base::encoding::wire;
+use skep_base::encoding::wire::Kind;
+use skep_base::encoding::wire::{Frame, WireError};
+use skep_base::id::TaskId;
+
+use super::message::kinds;
 use super::*;
-use crate::base::id::TaskId;
-use crate::model::encoding::wire;
-use crate::model::encoding::wire::Kind;
-use crate::model::encoding::wire::{Frame, WireError};
 
 const NODE: NodeId = NodeId::new(7);
 
@@ -127,7 +129,7 @@ fn frames_are_frozen_and_round_trip() {
         let (frame, rest) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!((Message::decode(&frame).unwrap(), rest.len()), (message, 0));
     }
-    expect_test::expect_file!["../../../../../tests/data/wire/peer-v1.hex"].assert_eq(&text);
+    expect_test::expect_file!["../../../../tests/data/wire/peer-v1.hex"].assert_eq(&text);
 }
 
 #[test]
@@ -136,7 +138,7 @@ fn volume_names_have_golden_bytes() {
     let mut bytes = Vec::new();
     message.encode_into(2, &mut bytes).unwrap();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    expect_test::expect_file!["../../../../../tests/data/wire/peer-volume-names-1.hex"]
+    expect_test::expect_file!["../../../../tests/data/wire/peer-volume-names-1.hex"]
         .assert_eq(&format!("{hex}\n"));
     let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
     assert_eq!(Message::decode(&frame), Ok(message));
@@ -152,14 +154,14 @@ fn reachability_probes_have_golden_bytes() {
         let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame), Ok(message));
     }
-    expect_test::expect_file!["../../../../../tests/data/wire/reachability-level-6.txt"]
+    expect_test::expect_file!["../../../../tests/data/wire/reachability-level-6.txt"]
         .assert_eq(&text);
 }
 
 #[test]
 fn image_use_queries_have_golden_bytes() {
-    use crate::model::image::collection::{ImageNames, ImageUses};
-    let [id, root] = [1, 2].map(|byte| crate::model::image::digest::Digest([byte; 32]));
+    use crate::image::collection::{ImageNames, ImageUses};
+    let [id, root] = [1, 2].map(|byte| crate::image::digest::Digest([byte; 32]));
     let names = ImageNames { id, roots: [root].into(), tags: ["a:b".into()].into(), loaded: true };
     let uses = ImageUses { referenced: [id].into(), copied: [root].into() };
     let mut text = String::new();
@@ -170,8 +172,7 @@ fn image_use_queries_have_golden_bytes() {
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
-    expect_test::expect_file!["../../../../../tests/data/wire/peer-image-uses-1.hex"]
-        .assert_eq(&text);
+    expect_test::expect_file!["../../../../tests/data/wire/peer-image-uses-1.hex"].assert_eq(&text);
 }
 
 #[test]
@@ -184,16 +185,16 @@ fn image_checks_have_golden_bytes() {
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
-    expect_test::expect_file!["../../../../../tests/data/wire/peer-image-check-1.hex"]
+    expect_test::expect_file!["../../../../tests/data/wire/peer-image-check-1.hex"]
         .assert_eq(&text);
 }
 
 #[test]
 fn image_transfers_have_golden_bytes() {
-    use crate::model::image::digest::Digest;
-    use crate::model::image::inventory::{HeldImage, Inventory};
+    use crate::image::digest::Digest;
+    use crate::image::inventory::{HeldImage, Inventory};
     let (digest, node, name) = (Digest([3; 32]), NodeId::new(7), || "app:1".to_owned());
-    let platforms = vec![crate::model::fixture::node().description.platform];
+    let platforms = vec![crate::fixture::node().description.platform];
     let held = HeldImage {
         digest,
         tags: vec![name()],
@@ -228,7 +229,7 @@ fn image_transfers_have_golden_bytes() {
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
-    expect_test::expect_file!["../../../../../tests/data/wire/peer-image-transfer-1.hex"]
+    expect_test::expect_file!["../../../../tests/data/wire/peer-image-transfer-1.hex"]
         .assert_eq(&text);
 }
 
@@ -246,7 +247,7 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
     for level in [1, 2] {
         let mut bytes = Vec::new();
         register(true).encode_into(level, &mut bytes).unwrap();
-        let (frame, _) = wire::split(&bytes, limit(Kind::PEER_REGISTER)).unwrap();
+        let (frame, _) = wire::split(&bytes, limit(kinds::PEER_REGISTER)).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), register(level == 2));
         text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
     }
@@ -266,7 +267,7 @@ fn oversized_or_unknown_frames_are_rejected() {
     assert!(matches!(long, Err(WireError::TooLong { .. })));
     assert_eq!(out, [7]);
     assert!(Message::Raft(vec![0; MEMBER_BYTES_MAX]).encode_into(1, &mut out).is_ok());
-    for (kind, version) in [(Kind::ENTRY, 1), (Kind(999), 1), (Kind::PEER_RAFT, 2)] {
+    for (kind, version) in [(Kind::ENTRY, 1), (Kind(999), 1), (kinds::PEER_RAFT, 2)] {
         let frame = Frame { kind, version, payload: &[] };
         assert_eq!(Message::decode(&frame), Err(WireError::Unknown { kind, version }));
     }
@@ -319,11 +320,11 @@ fn a_call_carries_only_its_own_kinds() {
         let kinds = (0..1_000).map(Kind).filter(|kind| call.allows_frame(*kind, from));
         kinds.map(|kind| kind.0).collect()
     };
-    assert_eq!(allowed_kinds(Call::Join, Side::Caller), [Kind::PEER_JOIN.0]);
-    assert_eq!(allowed_kinds(Call::Raft, Side::Responder), [Kind::PEER_REFUSED.0]);
+    assert_eq!(allowed_kinds(Call::Join, Side::Caller), [kinds::PEER_JOIN.0]);
+    assert_eq!(allowed_kinds(Call::Raft, Side::Responder), [kinds::PEER_REFUSED.0]);
     for call in Call::ALL {
         assert_eq!(Call::from_number(call.number()), Some(call));
-        assert!(call.allows_frame(Kind::PEER_REFUSED, Side::Responder));
+        assert!(call.allows_frame(kinds::PEER_REFUSED, Side::Responder));
         for from in [Side::Caller, Side::Responder] {
             assert!(allowed_kinds(call, from).iter().all(|kind| limit(Kind(*kind)) > 0));
         }

@@ -19,7 +19,7 @@
 //! The formats are frozen (`tests/data/wire/relay-level-6.txt`). An uplink ignores unknown frames,
 //! and an unknown request is refused.
 
-use crate::base::id::NodeId;
+use skep_base::id::NodeId;
 
 /// The first byte of an uplink or a CONNECT request.
 pub const REQUEST_PREFIX: u8 = b'R';

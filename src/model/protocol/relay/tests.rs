@@ -1,12 +1,10 @@
 //! Golden bytes of the relay frames and of the relay route, and frames of later releases.
 
 use super::*;
-use crate::model::protocol::control::{Change, Message};
-use crate::model::protocol::route::{
-    OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole, RelayRoute,
-};
+use crate::protocol::control::{Change, Message};
+use crate::protocol::route::{OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole, RelayRoute};
 
-const GOLDEN: &str = include_str!("../../../../../tests/data/wire/relay-level-6.txt");
+const GOLDEN: &str = include_str!("../../../../tests/data/wire/relay-level-6.txt");
 
 fn frames() -> Vec<Frame> {
     let node = NodeId::new(0x0102);

@@ -2,8 +2,9 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use skep_base::collections::BTreeMap;
+
 use super::{Backend, OverlayKey, OverlayRoute, RouteTable};
-use crate::base::collections::BTreeMap;
 
 /// The local tasks that are or were their service's only task in rotation, by their addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,8 +61,9 @@ fn local_address(backend: &Backend) -> Option<Ipv4Addr> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::id::{NetworkId, NodeId, TaskId};
+
     use super::*;
-    use crate::base::id::{NetworkId, NodeId, TaskId};
 
     /// One service. A task is a digit, and `r` after it means remote, `x` out of rotation.
     fn table(tasks: &str) -> RouteTable {

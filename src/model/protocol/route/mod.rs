@@ -1,7 +1,7 @@
 //! The data plane's route table: the listening ports, their backend tasks and the routes of the
 //! overlay networks.
 //!
-//! Pure data. The messages between the daemon and the proxy are in [`crate::model::protocol::control`].
+//! Pure data. The messages between the daemon and the proxy are in [`crate::protocol::control`].
 //!
 //! **Invariants** of a [`RouteTable`]: at most [`LISTENERS_MAX`] listeners and [`OVERLAY_MAX`]
 //! overlay routes, at most [`BACKENDS_MAX`] backends each, no port 0, and no task twice behind one
@@ -11,27 +11,26 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
 
-use crate::base::collections::BTreeMap;
-
-pub use self::direct::{DirectRoute, DirectRoutes, DirectState};
+pub use self::direct::{DirectRoutes, DirectState};
 pub use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name};
 pub use self::overlay::{
     FloatingIpRoute, ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole,
     RelayRoute,
 };
-use crate::base::id::{NodeId, TaskId};
-use crate::model::service::{Protocol, PublishMode};
+use crate::service::{Protocol, PublishMode};
 
 /// Maximum listeners per proxy. More published ports than the dynamic range has indicate a mistake.
 pub const LISTENERS_MAX: usize = 4_096;
 
 /// Maximum overlay routes per proxy: enough for 10,000 tasks on a network, each with an address and
 /// a name.
-pub(crate) const OVERLAY_MAX: usize = 65_536;
+pub const OVERLAY_MAX: usize = 65_536;
 
 /// Maximum backends per listener, so that a full listener fits into one control packet.
-pub(crate) const BACKENDS_MAX: usize = 1_024;
+pub const BACKENDS_MAX: usize = 1_024;
 
 mod direct;
 mod overlay;
@@ -207,7 +206,7 @@ impl Listener {
     ///
     /// # Errors
     /// Fails on port 0, a duplicate task or too many backends.
-    pub fn check(&self) -> Result<(), RouteError> {
+    pub(crate) fn check(&self) -> Result<(), RouteError> {
         let key = self.key;
         if key.port == 0 {
             return Err(RouteError::PortZero);
@@ -326,7 +325,7 @@ impl RouteTable {
     /// # Errors
     /// Fails if a route is invalid or does not fit. The table may then be partly changed, so apply
     /// to a copy.
-    pub fn apply(&mut self, delta: RouteDelta) -> Result<(), RouteError> {
+    pub(crate) fn apply(&mut self, delta: RouteDelta) -> Result<(), RouteError> {
         for key in &delta.remove {
             self.listeners.remove(key);
         }

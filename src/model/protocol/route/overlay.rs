@@ -7,10 +7,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Since;
+use skep_base::id::{NetworkId, NodeId, TaskId};
 
 use super::{BACKENDS_MAX, Backend, RouteError};
-use crate::base::id::{NetworkId, NodeId, TaskId};
-use crate::model::encoding::schema::Since;
 
 /// Maximum length of a DNS name (RFC 1035, section 3.1).
 pub(crate) const NAME_BYTES_MAX: usize = 253;
@@ -153,7 +153,7 @@ impl OverlayRoute {
     ///
     /// # Errors
     /// Fails if a limit is exceeded, or a name, backend or port is invalid.
-    pub fn check(&self) -> Result<(), RouteError> {
+    pub(crate) fn check(&self) -> Result<(), RouteError> {
         match self {
             Self::Service { address, backends, .. } => {
                 let is_plain_ipv4 =

@@ -23,9 +23,9 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+use skep_base::id::{NetworkId, TaskId};
 
-use crate::base::id::{NetworkId, TaskId};
-use crate::model::service::Protocol;
+use crate::service::Protocol;
 
 /// The TCP port on which proxies accept tunnels.
 pub const PORT: u16 = 7_947;

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const GOLDEN: &str = include_str!("../../../../../tests/data/wire/hop-v1.txt");
+const GOLDEN: &str = include_str!("../../../../tests/data/wire/hop-v1.txt");
 
 fn samples() -> Vec<ControlFrame> {
     let task = TaskId::new(7);

@@ -3,17 +3,18 @@
 
 use std::io::{self, Write};
 
+use skep_base::id::NodeId;
+use skep_model::node::Role;
+use skep_model::protocol::relay::{DIAL_BACK_PREFIX, Frame, Service, TARGET_TIMEOUT_US, Token};
+use skep_model::protocol::route::RelayRole;
+
 use super::connection::Connection;
 use super::{Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, peer_address, route};
-use crate::base::id::NodeId;
-use crate::model::node::Role;
-use crate::model::protocol::relay::{DIAL_BACK_PREFIX, Frame, Service, TARGET_TIMEOUT_US, Token};
-use crate::model::protocol::route::RelayRole;
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::credentials::TunnelCredentials;
-use crate::proxy::tunnel::paths::Path;
+use crate::context::Context;
+use crate::net::socket;
+use crate::slab::Key;
+use crate::tunnel::credentials::TunnelCredentials;
+use crate::tunnel::paths::Path;
 
 /// Interval of the pings that keep an uplink's NAT mapping alive.
 const PING_INTERVAL_US: u64 = 2_000_000;
@@ -70,7 +71,7 @@ impl Relay {
 
     /// Asks `relay` for a connection to the proxy of `target`. If this returns true,
     /// [`RelayEvent::Dialed`] reports the result.
-    pub(in crate::proxy::tunnel) fn request(
+    pub(in crate::tunnel) fn request(
         &mut self,
         cx: &Context,
         credentials: &TunnelCredentials,

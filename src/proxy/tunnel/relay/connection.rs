@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
+use skep_base::id::NodeId;
+use skep_model::protocol::peer::Caller;
+use skep_model::protocol::relay::{FRAME_BYTES, Frame, REQUEST_PREFIX};
 
 use super::Purpose;
-use crate::base::id::NodeId;
-use crate::model::protocol::peer::Caller;
-use crate::model::protocol::relay::{FRAME_BYTES, Frame, REQUEST_PREFIX};
-use crate::proxy::tunnel::credentials::TunnelCredentials;
+use crate::tunnel::credentials::TunnelCredentials;
 
 /// How often a connection is read before it yields to other events.
 pub(super) const READS_MAX: usize = 8;

@@ -1,5 +1,5 @@
 //! Connections to and from outbound-only workers, such as those behind NAT.
-//! [`crate::model::protocol::relay`] defines the protocol.
+//! [`skep_model::protocol::relay`] defines the protocol.
 //!
 //! An outbound-only worker keeps an *uplink* to each *relay* (manager). When a relay needs a
 //! connection to the worker, it requests a *dial-back* over the uplink. The relay uses that
@@ -27,6 +27,10 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use nix::sys::epoll::EpollFlags;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_model::protocol::relay::{RelayRefusal, Service, Token};
+use skep_model::protocol::route::{OverlayKey, OverlayRoute, RelayRole, RelayRoute};
 
 use self::client::Redial;
 use self::connection::Connection;
@@ -34,13 +38,9 @@ use self::server::PendingDialBack;
 use self::splice::Splices;
 use super::credentials::TunnelCredentials;
 use super::paths::Path;
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::model::protocol::relay::{RelayRefusal, Service, Token};
-use crate::model::protocol::route::{OverlayKey, OverlayRoute, RelayRole, RelayRoute};
-use crate::proxy::context::Context;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, Slab, earliest};
+use crate::context::Context;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, Slab, earliest};
 
 /// Timeout for connecting to a relay, authenticating and receiving the response. A request takes
 /// five round trips, and a lost SYN adds a second.

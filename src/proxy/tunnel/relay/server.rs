@@ -6,19 +6,20 @@
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 
+use skep_base::id::NodeId;
+use skep_model::address::RPC_PORT;
+use skep_model::protocol::relay::{
+    DIAL_BACK_PREFIX, Frame, REQUEST_PREFIX, RelayRefusal, Service, TARGET_TIMEOUT_US, Token,
+};
+
 use super::connection::{Connection, unless_blocked};
 use super::splice::Splices;
 use super::{CONNECTIONS_MAX, Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, peer_address, route};
-use crate::base::id::NodeId;
-use crate::model::address::RPC_PORT;
-use crate::model::protocol::relay::{
-    DIAL_BACK_PREFIX, Frame, REQUEST_PREFIX, RelayRefusal, Service, TARGET_TIMEOUT_US, Token,
-};
-use crate::proxy::context::Context;
-use crate::proxy::net::socket;
-use crate::proxy::slab::Key;
-use crate::proxy::tunnel::credentials::TunnelCredentials;
-use crate::proxy::tunnel::paths::Path;
+use crate::context::Context;
+use crate::net::socket;
+use crate::slab::Key;
+use crate::tunnel::credentials::TunnelCredentials;
+use crate::tunnel::paths::Path;
 
 /// A relay closes an uplink on which it has received nothing for this long.
 const UPLINK_TIMEOUT_US: u64 = 10_000_000;
@@ -41,7 +42,7 @@ pub(super) struct PendingDialBack {
 
 impl Relay {
     /// Takes over a connection to the tunnel port that starts with a prefix of the relay protocol.
-    pub(in crate::proxy::tunnel) fn accept(&mut self, cx: &Context, socket: OwnedFd) {
+    pub(in crate::tunnel) fn accept(&mut self, cx: &Context, socket: OwnedFd) {
         if self.connections.len() >= UNAUTHENTICATED_MAX {
             let unauthenticated =
                 || self.connections.iter().filter(|(_, it)| it.purpose == Purpose::Unauthenticated);
@@ -166,7 +167,7 @@ impl Relay {
     }
 
     /// Asks a worker to dial back. Without a `caller`, [`RelayEvent::Dialed`] reports the result.
-    pub(in crate::proxy::tunnel) fn request_dial_back(
+    pub(in crate::tunnel) fn request_dial_back(
         &mut self,
         cx: &Context,
         caller: Option<Key>,

@@ -8,16 +8,16 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{Shutdown, shutdown};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_os::wan;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::NodeId;
-use crate::host::os::wan;
-use crate::proxy::context::Context;
-use crate::proxy::net::liveness::{self, Keepalive};
-use crate::proxy::net::pump::{BufferPool, Pump, Step};
-use crate::proxy::net::socket;
-use crate::proxy::poller::{READ_WRITE, Tag};
-use crate::proxy::slab::{Key, Slab};
+use crate::context::Context;
+use crate::net::liveness::{self, Keepalive};
+use crate::net::pump::{BufferPool, Pump, Step};
+use crate::net::socket;
+use crate::poller::{READ_WRITE, Tag};
+use crate::slab::{Key, Slab};
 
 /// Maximum splices, unless the flow limit is lower.
 const SPLICES_MAX: usize = 8_192;

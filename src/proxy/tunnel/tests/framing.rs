@@ -7,10 +7,10 @@ use nix::errno::Errno;
 use nix::sys::socket::{Shutdown, recv, shutdown};
 use ring::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use rustls::ConnectionTrafficSecrets;
+use skep_model::protocol::tunnel::{ControlFrame, data_header};
 
 use super::*;
-use crate::model::protocol::tunnel::{ControlFrame, data_header};
-use crate::proxy::net::pump::{Pump, Step};
+use crate::net::pump::{Pump, Step};
 
 /// A DATA frame.
 fn data(bytes: &[u8]) -> Vec<u8> {

@@ -5,11 +5,11 @@ use std::net::{TcpListener, TcpStream};
 use nix::errno::Errno;
 use nix::sys::epoll::{EpollEvent, EpollTimeout};
 use rustls::HandshakeKind;
+use skep_model::protocol::tunnel::ControlFrame;
 
 use super::*;
-use crate::model::protocol::tunnel::ControlFrame;
-use crate::proxy::tunnel::handshake::{INCOMING_HANDSHAKES_MAX, INCOMING_MAX};
-use crate::proxy::tunnel::incoming::VERIFY_INTERVAL_US;
+use crate::tunnel::handshake::{INCOMING_HANDSHAKES_MAX, INCOMING_MAX};
+use crate::tunnel::incoming::VERIFY_INTERVAL_US;
 
 /// A proxy with a tunnel listener, and the listener's address.
 fn listening_proxy(identity: &Identity) -> (Proxy, SocketAddr) {

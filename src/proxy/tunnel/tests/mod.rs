@@ -9,17 +9,17 @@ use std::sync::Arc;
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{MsgFlags, send};
+use skep_base::id::ClusterId;
+use skep_base::time::Wall;
+use skep_host::pki::{Authority, NodeKey, SigningRequest};
+use skep_model::node::Role;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_os::clock;
 
 use super::tls::{RECORD_OVERHEAD, Tls};
 use super::*;
-use crate::base::id::ClusterId;
-use crate::base::time::Wall;
-use crate::host::os::clock;
-use crate::host::pki::{Authority, NodeKey, SigningRequest};
-use crate::model::node::Role;
-use crate::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
-use crate::proxy::context::Limits;
-use crate::proxy::tcp::Tcp;
+use crate::context::Limits;
+use crate::tcp::Tcp;
 
 /// The dialling node and the accepting node.
 const NODES: [NodeId; 2] = [NodeId::new(1), NodeId::new(2)];

@@ -8,13 +8,14 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 
+use skep_base::id::TaskId;
+use skep_model::protocol::route::Backend;
+use skep_model::protocol::tunnel::ControlFrame;
+
 use super::*;
-use crate::base::id::TaskId;
-use crate::model::protocol::route::Backend;
-use crate::model::protocol::tunnel::ControlFrame;
-use crate::proxy::routing::Target;
-use crate::proxy::tunnel::health::{HEALTH_INTERVAL_US, PEER_TIMEOUT_US};
-use crate::proxy::tunnel::pool::STALLED_AFTER_US;
+use crate::routing::Target;
+use crate::tunnel::health::{HEALTH_INTERVAL_US, PEER_TIMEOUT_US};
+use crate::tunnel::pool::STALLED_AFTER_US;
 
 const SERVICE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 9);
 const NETWORK: NetworkId = NetworkId::new(1);

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::host::transfer::rounds::blocks;
+use crate::rounds::blocks;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockSet(Vec<u32>);

@@ -6,8 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use rustix::fs::{major, minor};
-
-use crate::model::standby::Method;
+use skep_model::standby::Method;
 
 /// The drivers that pass each write to one disk. Device mapper and RAID are not among them.
 const DISK_PREFIXES: [&str; 6] = ["mmcblk", "sd", "nvme", "vd", "xvd", "loop"];

@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
+use skep_archive::descriptor_path;
 
 use super::device::Device;
-use crate::archive::descriptor_path;
 
 const PREFIX: &str = "skep-";
 
@@ -114,7 +114,7 @@ impl Drop for Instance {
 }
 
 /// Removes the instances that crashed daemons have left.
-pub(crate) fn remove_unused_instances() {
+pub fn remove_unused_instances() {
     let Ok(tracefs) = open_tracefs() else { return };
     let entries = fs::read_dir(descriptor_path(&tracefs).join("instances"));
     for entry in entries.into_iter().flatten().flatten() {

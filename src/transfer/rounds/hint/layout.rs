@@ -9,7 +9,7 @@ use nix::errno::Errno;
 use nix::libc;
 
 use super::BlockSet;
-use crate::host::transfer::rounds::blocks::{Content, offset};
+use crate::rounds::blocks::{Content, offset};
 
 /// The most extents of all watched files on a file system, 3 MiB. Further files are read whole.
 pub(super) const EXTENTS_MAX: usize = 128 << 10;

@@ -26,19 +26,19 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, openat};
+use skep_base::sync::Mutex;
+use skep_model::standby::Method;
 
 pub(super) use self::block_set::BlockSet;
 use self::device::Device;
-pub(crate) use self::instance::remove_unused_instances;
+pub use self::instance::remove_unused_instances;
 #[cfg(test)]
 pub(crate) use self::layout::dirty_bytes;
 use self::trace::Trace;
 pub(super) use self::watch::Watch;
 use super::blocks::{Content, offset};
 use super::stamp;
-use crate::base::sync::Mutex;
-use crate::host::transfer::content::BLOCK_BYTES;
-use crate::model::standby::Method;
+use crate::content::BLOCK_BYTES;
 
 /// A file of this size is watched from its first pass on.
 const LARGE_BYTES_MIN: u64 = 8 << 20;
@@ -54,7 +54,7 @@ static TRACES: Mutex<Vec<Weak<Trace>>> = Mutex::new(Vec::new());
 
 /// The state of the hint for one index. The default uses no hint.
 #[derive(Debug, Default)]
-pub(crate) struct Hints {
+pub struct Hints {
     /// The file that exists after a miss.
     marker: Option<PathBuf>,
     /// A miss was found, and the marker could not be written.
@@ -70,7 +70,7 @@ pub(crate) struct Hints {
 }
 
 impl Hints {
-    pub(crate) fn new(marker: PathBuf) -> Self {
+    pub fn new(marker: PathBuf) -> Self {
         Self { marker: Some(marker), slow_flush: SLOW_FLUSH, ..Self::default() }
     }
 

@@ -12,14 +12,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
 
 use super::BlockSet;
 use super::device::{Device, SECTOR_BYTES};
 use super::instance::Instance;
 use super::layout::{EXTENTS_MAX, Extent, insert_moved};
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::host::transfer::rounds::stamp::DIRECT_WRITE_MAX;
+use crate::rounds::stamp::DIRECT_WRITE_MAX;
 
 /// It is short in tests, where repeated reads would hide a miss.
 pub(super) const SETTLE_TIME: Duration =

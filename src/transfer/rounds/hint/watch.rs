@@ -21,12 +21,13 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use skep_model::standby::Method;
+
 use super::trace::{SETTLE_TIME, Trace};
 use super::{BlockSet, layout};
-use crate::host::transfer::rounds::blocks::{self, Content};
-use crate::host::transfer::rounds::index::Block;
-use crate::host::transfer::rounds::stamp;
-use crate::model::standby::Method;
+use crate::rounds::blocks::{self, Content};
+use crate::rounds::index::Block;
+use crate::rounds::stamp;
 
 /// A pause always hashes this much dirty data instead of waiting for a disk that may stall.
 const CHEAP_DIRTY_BYTES: u64 = 16 << 20;

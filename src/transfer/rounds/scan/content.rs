@@ -7,16 +7,16 @@ use std::time::Instant;
 
 use nix::sys::stat::fstat;
 use rustix::fs::{Advice, fadvise};
+use skep_model::standby::Method;
 
 use super::{Scanner, Stop};
-use crate::host::transfer::content::{BLOCK_BYTES, ChunkBuffer};
-use crate::host::transfer::rounds::Change;
-use crate::host::transfer::rounds::blocks::{self, Content, READ_BLOCKS, ZEROS};
-use crate::host::transfer::rounds::hint::{BlockSet, Watch};
-use crate::host::transfer::rounds::index::{Block, UNKNOWN};
-use crate::host::transfer::rounds::query::{Query, positions};
-use crate::host::transfer::rounds::stamp::Status;
-use crate::model::standby::Method;
+use crate::content::{BLOCK_BYTES, ChunkBuffer};
+use crate::rounds::Change;
+use crate::rounds::blocks::{self, Content, READ_BLOCKS, ZEROS};
+use crate::rounds::hint::{BlockSet, Watch};
+use crate::rounds::index::{Block, UNKNOWN};
+use crate::rounds::query::{Query, positions};
+use crate::rounds::stamp::Status;
 
 /// How many blocks are hashed before those that differ are sent.
 const WINDOW_BLOCKS: u32 = if cfg!(test) { 8 } else { 2_048 };

@@ -13,6 +13,8 @@ use nix::fcntl::AtFlags;
 use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
 use nix::sys::stat::{fstat, fstatat};
 use rustix::fs::{Advice, Dir, fadvise};
+use skep_base::collections::BTreeMap;
+use skep_model::standby::{FailureKind, Size, Summary};
 
 use super::blocks::{self, Content};
 use super::hint::Hints;
@@ -20,11 +22,9 @@ use super::index::{BLOCKS_MAX, DESCRIBED, Entry, FILES_MAX, Index, LISTED, UNKNO
 use super::stamp::{self, Status};
 use super::tree::{self, DEPTH_MAX};
 use super::{Change, PAUSE_SETTING, RoundError, Sink, Tree, links};
-use crate::base::collections::BTreeMap;
-use crate::host::transfer::PassError;
-use crate::host::transfer::metadata::{Metadata, kind_of};
-use crate::host::transfer::protocol::FileKind;
-use crate::model::standby::{FailureKind, Size, Summary};
+use crate::PassError;
+use crate::metadata::{Metadata, kind_of};
+use crate::protocol::FileKind;
 
 /// The most threads that hash during a pause.
 const THREADS_MAX: usize = 4;

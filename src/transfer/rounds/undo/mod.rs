@@ -13,13 +13,14 @@ mod segment;
 
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::BTreeMap;
+use skep_os::disk::{Disk as _, HostDisk};
+
 pub(crate) use self::recorder::Recorder;
-pub(crate) use self::segment::{SegmentWriter, is_intact, read_segment};
+pub use self::segment::{SegmentWriter, is_intact, read_segment};
 use super::{Applier, Change, Sink, Tree, blocks, index};
-use crate::base::collections::BTreeMap;
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::{PassError, Space};
+use crate::protocol::FileKind;
+use crate::{PassError, Space};
 
 /// How many blocks share an allocation in [`Saved`], so that a hole takes no memory.
 const GROUP_BLOCKS: usize = 4_096;

@@ -3,15 +3,16 @@
 use std::fs::{self, File};
 use std::ops::Range;
 
+use skep_model::standby::Size;
+
 use super::LogWriter;
-use crate::host::transfer::content::{BLOCK_BYTES, ChunkBuffer};
-use crate::host::transfer::metadata::{Metadata, kind_of};
-use crate::host::transfer::protocol::FileKind;
-use crate::host::transfer::rounds::apply::is_kept;
-use crate::host::transfer::rounds::blocks::{self, Content, SECTOR_BYTES};
-use crate::host::transfer::rounds::{Applier, Change, Sink, tree};
-use crate::host::transfer::{FrameReader, Message, PassError, write_frame};
-use crate::model::standby::Size;
+use crate::content::{BLOCK_BYTES, ChunkBuffer};
+use crate::metadata::{Metadata, kind_of};
+use crate::protocol::FileKind;
+use crate::rounds::apply::is_kept;
+use crate::rounds::blocks::{self, Content, SECTOR_BYTES};
+use crate::rounds::{Applier, Change, Sink, tree};
+use crate::{FrameReader, Message, PassError, write_frame};
 
 /// A batch ends at this size, and costs two syncs.
 const BATCH_BYTES_MAX: usize = if cfg!(test) { 100 << 10 } else { 4 << 20 };

@@ -7,10 +7,11 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 
+use skep_os::disk::{Disk as _, HostDisk};
+
 use super::failed;
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::transfer::rounds::change::{COMPRESSED_BYTES_MAX, Change, Sink, replay};
-use crate::host::transfer::{Compressor, Message, PassError, write_frame};
+use crate::rounds::change::{COMPRESSED_BYTES_MAX, Change, Sink, replay};
+use crate::{Compressor, Message, PassError, write_frame};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -20,7 +21,7 @@ const WRITE_BYTES: usize = 200 << 10;
 /// The CRC-32 of any bytes that end with their own.
 const RESIDUE: u32 = 0x2144_df1c;
 
-pub(crate) struct SegmentWriter {
+pub struct SegmentWriter {
     path: PathBuf,
     file: File,
     checksum: crc32fast::Hasher,
@@ -28,8 +29,10 @@ pub(crate) struct SegmentWriter {
     compressor: Option<Compressor>,
 }
 
+impl_debug!(SegmentWriter);
+
 impl SegmentWriter {
-    pub(crate) fn create(path: PathBuf) -> Result<Self, PassError> {
+    pub fn create(path: PathBuf) -> Result<Self, PassError> {
         let file = File::create(temporary(&path)).map_err(|error| failed(&path, &error))?;
         Ok(Self { path, file, checksum: <_>::default(), frames: Vec::new(), compressor: None })
     }
@@ -39,7 +42,7 @@ impl SegmentWriter {
         self.compressor.get_or_insert_with(|| Compressor::new(2));
     }
 
-    pub(crate) fn finish(mut self) -> Result<(), PassError> {
+    pub fn finish(mut self) -> Result<(), PassError> {
         let mut finish = || {
             self.compress()?;
             write_frame(&mut self.frames, &Message::End, &[])?;
@@ -82,7 +85,7 @@ impl SegmentWriter {
 impl Drop for SegmentWriter {
     fn drop(&mut self) {
         let removed =
-            crate::base::io_error::ignore_not_found(std::fs::remove_file(temporary(&self.path)));
+            skep_base::io_error::ignore_not_found(std::fs::remove_file(temporary(&self.path)));
         log_err!(debug, removed, "cannot remove an unfinished segment");
     }
 }
@@ -98,7 +101,7 @@ fn temporary(path: &Path) -> PathBuf {
 }
 
 /// An error says nothing about the file, because its cause may pass.
-pub(crate) fn is_intact(path: &Path) -> Result<bool, PassError> {
+pub fn is_intact(path: &Path) -> Result<bool, PassError> {
     let file = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         result => result.map_err(|error| failed(path, &error))?,
@@ -114,7 +117,7 @@ pub(crate) fn is_intact(path: &Path) -> Result<bool, PassError> {
 }
 
 /// Emits nothing of a damaged file.
-pub(crate) fn read_segment(path: &Path, sink: &mut dyn Sink) -> Result<(), PassError> {
+pub fn read_segment(path: &Path, sink: &mut dyn Sink) -> Result<(), PassError> {
     if !is_intact(path)? {
         return Err(PassError::Failed(format!(
             "{path:?} is missing or damaged, so the states before it cannot be restored"

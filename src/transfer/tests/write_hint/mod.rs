@@ -9,15 +9,15 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate};
+use skep_base::sync::Mutex;
+use skep_model::standby::Method;
 
 use self::disk::Disk;
 use self::writer::{PAGE, SIZE, Writer};
 use super::comparison::{bytes_read_by_thread, overwrite};
 use super::rounds::Pair;
-use crate::base::sync::Mutex;
-use crate::host::transfer::rounds::Index;
-use crate::host::transfer::rounds::hint::{Hints, dirty_bytes, remove_unused_instances};
-use crate::model::standby::Method;
+use crate::rounds::Index;
+use crate::rounds::hint::{Hints, dirty_bytes, remove_unused_instances};
 
 const FILE: &str = "root/data/db";
 const EVENT_SWITCH: &str = "events/block/block_rq_complete/enable";

@@ -8,8 +8,7 @@ use std::path::Path;
 
 use nix::libc;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
-
-use crate::base::rng::Rng;
+use skep_base::rng::Rng;
 
 pub(super) const SIZE: usize = 12 << 20;
 pub(super) const PAGE: usize = 4_096;

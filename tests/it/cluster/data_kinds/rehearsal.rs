@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Command;
 
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
-use skep::model::engine::project_backup::Manifest;
+use skep_model::engine::project_backup::Manifest;
 
 use super::fixture::{PI1, PI2, Site};
 use super::project_commands::assert_has;

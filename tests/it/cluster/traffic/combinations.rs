@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
-use skep::host::net::Names;
+use skep_host::net::Names;
 
 use super::{NETWORKS, StoppedProxy, Task, create_command, network_of, two_nodes, words};
 use crate::cluster::{Cluster, address};

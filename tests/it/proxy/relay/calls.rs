@@ -1,11 +1,11 @@
 //! Calls between daemons through a relay.
 
-use skep::base::time::Wall;
-use skep::host::peers::{self, Clocks, DialError, Endpoint, RelayError};
-use skep::host::pki::{Credentials, NodeKey, Root, Trust};
-use skep::model::protocol::control::Identity;
-use skep::model::protocol::peer::Call;
-use skep::model::protocol::relay::RelayRefusal;
+use skep_base::time::Wall;
+use skep_host::peers::{self, Clocks, DialError, Endpoint, RelayError};
+use skep_host::pki::{Credentials, NodeKey, Root, Trust};
+use skep_model::protocol::control::Identity;
+use skep_model::protocol::peer::Call;
+use skep_model::protocol::relay::RelayRefusal;
 
 use super::*;
 

@@ -11,11 +11,11 @@ use std::os::fd::AsRawFd;
 
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
-use skep::base::time::Wall;
-use skep::host::pki::{Authority, NodeKey, SigningRequest};
-use skep::model::protocol::control::Identity;
-use skep::model::protocol::route::{OutboundOnlyPeer, OverlayRoute, RelayRole, RelayRoute};
-use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_base::time::Wall;
+use skep_host::pki::{Authority, NodeKey, SigningRequest};
+use skep_model::protocol::control::Identity;
+use skep_model::protocol::route::{OutboundOnlyPeer, OverlayRoute, RelayRole, RelayRoute};
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
 use super::*;
 
@@ -202,7 +202,7 @@ impl Internet {
     pub(super) fn issue(&self, node: NodeId, role: Role) -> Identity {
         let key = NodeKey::generate().unwrap();
         let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
-        let validity = Validity::from_base(skep::host::os::clock::wall(), CERTIFICATE_LIFETIME);
+        let validity = Validity::from_base(skep_os::clock::wall(), CERTIFICATE_LIFETIME);
         Identity {
             certificate: self.authority.issue(&request, node, role, validity).unwrap(),
             key: key.pkcs8().to_vec(),

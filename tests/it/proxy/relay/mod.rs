@@ -5,9 +5,9 @@ mod internet;
 
 use std::io::ErrorKind;
 
-use skep::base::id::{ClusterId, NodeId};
-use skep::model::node::Role;
-use skep::model::protocol::tunnel::PORT;
+use skep_base::id::{ClusterId, NodeId};
+use skep_model::node::Role;
+use skep_model::protocol::tunnel::PORT;
 
 use self::internet::Site::{Home, Manager, Worker};
 use self::internet::{Internet, Link, NAMES};

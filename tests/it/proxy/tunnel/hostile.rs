@@ -9,10 +9,10 @@ use rustls::client::ResolvesClientCert;
 use rustls::pki_types::ServerName;
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ClientConnection, SignatureScheme, StreamOwned};
-use skep::base::id::NetworkId;
-use skep::host::peers::{Clocks, Endpoint};
-use skep::host::pki::{Credentials, Root, Trust};
-use skep::model::protocol::tunnel::{ControlFrame, Decoder, Open, RefusalReason, StreamTarget};
+use skep_base::id::NetworkId;
+use skep_host::peers::{Clocks, Endpoint};
+use skep_host::pki::{Credentials, Root, Trust};
+use skep_model::protocol::tunnel::{ControlFrame, Decoder, Open, RefusalReason, StreamTarget};
 
 use super::*;
 

@@ -12,14 +12,14 @@ use std::net::{Ipv4Addr, Shutdown};
 use std::os::fd::AsRawFd;
 
 use nix::sched::{CloneFlags, setns, unshare};
-use skep::base::id::{ClusterId, NodeId};
-use skep::base::time::Wall;
-use skep::host::pki::{Authority, NodeKey, SigningRequest};
-use skep::model::node::Role;
-use skep::model::protocol::control::{Identity, PeerStats};
-use skep::model::protocol::route::OverlayRoute;
-use skep::model::protocol::tunnel;
-use skep::model::security::validity::{CERTIFICATE_LIFETIME, Validity};
+use skep_base::id::{ClusterId, NodeId};
+use skep_base::time::Wall;
+use skep_host::pki::{Authority, NodeKey, SigningRequest};
+use skep_model::node::Role;
+use skep_model::protocol::control::{Identity, PeerStats};
+use skep_model::protocol::route::OverlayRoute;
+use skep_model::protocol::tunnel;
+use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
 use super::tcp::{echo_after_eof, pattern, reset};
 use super::*;
@@ -48,7 +48,7 @@ fn ip_of(node: usize) -> Ipv4Addr {
 fn identity(authority: &Authority, node: NodeId) -> Identity {
     let key = NodeKey::generate().unwrap();
     let request = SigningRequest::parse(&key.create_csr().unwrap()).unwrap();
-    let validity = Validity::from_base(skep::host::os::clock::wall(), CERTIFICATE_LIFETIME);
+    let validity = Validity::from_base(skep_os::clock::wall(), CERTIFICATE_LIFETIME);
     Identity {
         certificate: authority.issue(&request, node, Role::Worker, validity).unwrap(),
         key: key.pkcs8().to_vec(),
@@ -407,7 +407,7 @@ fn concurrent_clients_are_balanced_and_single_client_stays_local() {
                 let dataplane = lan.nodes[node].proxy.dataplane();
                 eventually("the flow closes", || dataplane.stats().unwrap().totals.flows == 0);
             }
-            let mut counts = skep::base::collections::BTreeMap::<String, usize>::new();
+            let mut counts = skep_base::collections::BTreeMap::<String, usize>::new();
             let mut held = Vec::new();
             for _ in 0..CONNECTIONS {
                 let mut stream = connect("127.0.0.1:80");

@@ -1,9 +1,9 @@
 //! A standby whose rounds have long pauses and whose disks stall, without any other fault. Its copy
 //! has to stay as young as the manual promises.
 
-use skep::base::time::Span;
-use skep::model::engine::state::StandbyState;
-use skep::model::standby::Settings;
+use skep_base::time::Span;
+use skep_model::engine::state::StandbyState;
+use skep_model::standby::Settings;
 
 use super::TICK;
 use super::alone::two_managers_with_a_writer;

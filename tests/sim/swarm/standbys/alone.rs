@@ -2,10 +2,10 @@
 //! writers after the standby's delay, unless its log has a promotion. Only a takeover of which it
 //! cannot know may leave two nodes writing, and then only until they meet.
 
-use skep::base::time::Span;
-use skep::logic::manager::io::Command;
-use skep::model::service::Mode;
-use skep::model::standby::{Goal, Settings, Standby, StandbyCommand};
+use skep_base::time::Span;
+use skep_logic::manager::io::Command;
+use skep_model::service::Mode;
+use skep_model::standby::{Goal, Settings, Standby, StandbyCommand};
 
 use super::GROUPS;
 use crate::net::Partition;

@@ -1,13 +1,13 @@
 //! What the operations of a standby do to the hosts' disks. The hosts refuse the same requests as
 //! `host::runtime::volume::standby`.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::NodeId;
-use skep::logic::standby::io::Operation;
-use skep::logic::volume_moves::io::Failure;
-use skep::model::restore_point::Reason;
-use skep::model::standby::NodeAction;
-use skep::model::volume_copy::Stamp;
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_logic::standby::io::Operation;
+use skep_logic::volume_moves::io::Failure;
+use skep_model::restore_point::Reason;
+use skep_model::standby::NodeAction;
+use skep_model::volume_copy::Stamp;
 
 use super::invariants::Progress;
 use crate::swarm::World;

@@ -1,16 +1,16 @@
 //! Follows the node and the content that each group should have, and checks the containers that
 //! run, their writes, and the leaders' failovers against that.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::{NodeId, TaskId};
-use skep::base::time::{Span, Time};
-use skep::logic::node::Node;
-use skep::logic::standby::io::Operation;
-use skep::model::engine::state::StandbyState;
-use skep::model::node::NodeState;
-use skep::model::standby::{Freshness, Goal, Phase, Standby};
-use skep::model::task::Task;
-use skep::model::volume_move::VolumeMove;
+use skep_base::collections::BTreeMap;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::{Span, Time};
+use skep_logic::node::Node;
+use skep_logic::standby::io::Operation;
+use skep_model::engine::state::StandbyState;
+use skep_model::node::NodeState;
+use skep_model::standby::{Freshness, Goal, Phase, Standby};
+use skep_model::task::Task;
+use skep_model::volume_move::VolumeMove;
 
 use super::hosts::{Files, Point};
 use super::{GROUPS, TICK, group_of};

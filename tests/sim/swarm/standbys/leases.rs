@@ -1,11 +1,11 @@
 //! Checks that a lease stops a task only after an outage as long as its failover delay allows.
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::TaskId;
-use skep::base::time::Span;
-use skep::model::service::OnDisconnect;
-use skep::model::standby::Standby;
-use skep::model::task::{LEASE, LEASE_MARGIN};
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_base::time::Span;
+use skep_model::service::OnDisconnect;
+use skep_model::standby::Standby;
+use skep_model::task::{LEASE, LEASE_MARGIN};
 
 use super::group_of;
 use crate::faults::count;

@@ -18,9 +18,9 @@ mod user;
 
 use std::ops::Range;
 
-use skep::base::collections::BTreeMap;
-use skep::base::id::NodeId;
-use skep::base::time::{Span, Time};
+use skep_base::collections::BTreeMap;
+use skep_base::id::NodeId;
+use skep_base::time::{Span, Time};
 
 use super::{Event, World};
 use crate::net::Partition;

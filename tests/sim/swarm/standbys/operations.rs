@@ -3,12 +3,12 @@
 //! A request to one node can take effect after its leader has crashed or was deposed. A round and
 //! the changes of a restore pass through the leader, and so end with it.
 
-use skep::base::id::NodeId;
-use skep::base::time::Span;
-use skep::logic::node;
-use skep::logic::standby::io::{Action, Input, Operation};
-use skep::logic::volume_moves::io::Failure;
-use skep::model::standby::Summary;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_logic::node;
+use skep_logic::standby::io::{Action, Input, Operation};
+use skep_logic::volume_moves::io::Failure;
+use skep_model::standby::Summary;
 
 use super::hosts::Point;
 use crate::swarm::{Event, MachineEvent, World};

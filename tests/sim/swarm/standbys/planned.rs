@@ -1,10 +1,10 @@
 //! Planned work: the old holder's part in a switchover, and the last rounds before a shutdown.
 
-use skep::base::id::NodeId;
-use skep::logic::node;
-use skep::logic::standby::io::{Input, Operation};
-use skep::logic::volume_moves::io::Failure;
-use skep::model::standby::{Phase, Standby};
+use skep_base::id::NodeId;
+use skep_logic::node;
+use skep_logic::standby::io::{Input, Operation};
+use skep_logic::volume_moves::io::Failure;
+use skep_model::standby::{Phase, Standby};
 
 use super::hosts::{Replica, refusal, require};
 use super::{TICK, group_of};

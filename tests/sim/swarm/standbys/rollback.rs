@@ -1,11 +1,11 @@
 //! Makes the publications of some switchovers fail for good, and follows their rollbacks. The
 //! scenario converges only if those switchovers return to the old holder by themselves.
 
-use skep::base::collections::{BTreeMap, BTreeSet};
-use skep::logic::standby::io::Operation;
-use skep::logic::volume_moves::io::Failure;
-use skep::model::standby::{PromotionKind, Standby};
-use skep::model::volume_copy::Stamp;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_logic::standby::io::Operation;
+use skep_logic::volume_moves::io::Failure;
+use skep_model::standby::{PromotionKind, Standby};
+use skep_model::volume_copy::Stamp;
 
 use super::hosts::require;
 use crate::swarm::World;

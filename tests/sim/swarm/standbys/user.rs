@@ -1,11 +1,11 @@
 //! The commands of a user with standbys.
 
-use skep::base::id::NodeId;
-use skep::base::time::Span;
-use skep::logic::manager::io::Command;
-use skep::model::service::{Mode, OnDisconnect, ServiceSpec};
-use skep::model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
-use skep::model::volume_move::MoveCommand;
+use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_logic::manager::io::Command;
+use skep_model::service::{Mode, OnDisconnect, ServiceSpec};
+use skep_model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
+use skep_model::volume_move::MoveCommand;
 
 use super::{GROUPS, group_of};
 use crate::swarm::workload::spec;

@@ -7,10 +7,10 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use crate::archive::for_each_file;
-use crate::archive::origin::{Files, Summary};
-use crate::base::units::human_size_3;
-use crate::model::volume::argument;
+use skep_archive::for_each_file;
+use skep_archive::origin::{Files, Summary};
+use skep_base::units::human_size_3;
+use skep_model::volume::argument;
 
 /// Data counts as lost if its files have shrunk by this factor.
 const SHRINK_FACTOR: u64 = 10;

@@ -2,23 +2,24 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_archive::{Backup, find_directories, mounts};
+use skep_compose::node::Node;
+use skep_compose::project::Project;
+use skep_model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
+use skep_model::engine::project_backup::{MANIFEST, SavedService, is_directory_name};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::{LABEL_IMAGE, contains};
+use skep_model::standby::READ_ONLY_BYTES_MAX;
+use skep_model::volume::{argument, is_bind};
+
 use super::targets::real_name;
-use crate::archive::{Backup, find_directories, mounts};
-use crate::cli::args::compose_data::Backup as Args;
-use crate::cli::client::{Client, data, encode};
-use crate::cli::commands::compose::standby::resolve;
-use crate::cli::context::Context;
-use crate::cli::deploy::spec::{self, SLOT, image_of, key_of};
-use crate::cli::error::{CliError, plain};
-use crate::compose::node::Node;
-use crate::compose::project::Project;
-use crate::model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
-use crate::model::engine::project_backup::{MANIFEST, SavedService, is_directory_name};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::{LABEL_IMAGE, contains};
-use crate::model::standby::READ_ONLY_BYTES_MAX;
-use crate::model::volume::{argument, is_bind};
+use crate::args::compose_data::Backup as Args;
+use crate::client::{Client, data, encode};
+use crate::commands::compose::standby::resolve;
+use crate::context::Context;
+use crate::deploy::spec::{self, SLOT, image_of, key_of};
+use crate::error::{CliError, plain};
 
 /// Why a bind above the folder is left out. The folder itself is still saved.
 const CONTAINS_FOLDER: &str = "it contains the project's folder";

@@ -3,16 +3,17 @@
 //! The folder may have edits that were never deployed, and no file has the variables that `up` took
 //! from its shell. No sentence has the value of a variable, because that may be a password.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::project::Project;
+use skep_compose::stack::{Defaults, Stack};
+use skep_compose::translate::translate;
+use skep_model::engine::project::{ProjectFiles, ProjectState};
+use skep_model::engine::service::ServiceSpec;
+
 use super::previous::{is_mounted, label};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::load::{LoadOptions, load_silently};
-use crate::cli::deploy::spec::{is_unnamed, key_of, mounts};
-use crate::compose::project::Project;
-use crate::compose::stack::{Defaults, Stack};
-use crate::compose::translate::translate;
-use crate::model::engine::project::{ProjectFiles, ProjectState};
-use crate::model::engine::service::ServiceSpec;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::spec::{is_unnamed, key_of, mounts};
 
 /// Returns one sentence for each difference. `files` are those that the backup saves.
 pub(super) fn find(

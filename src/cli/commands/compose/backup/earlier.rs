@@ -15,14 +15,15 @@ use std::io::{self, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_archive::{copy_backup, for_each_file};
+use skep_model::engine::project::ProjectState;
+use skep_model::engine::project_backup::{Archive, Manifest, SavedData};
+
 use super::content::Content;
 use super::failed;
 use super::folder::BackupFolder;
-use crate::archive::{copy_backup, for_each_file};
-use crate::cli::client::Client;
-use crate::cli::error::CliError;
-use crate::model::engine::project::ProjectState;
-use crate::model::engine::project_backup::{Archive, Manifest, SavedData};
+use crate::client::Client;
+use crate::error::CliError;
 
 /// An archive of the folder that the new backup takes over from the previous one.
 pub(super) struct EarlierFolder {

@@ -14,18 +14,18 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
+use skep_base::io_error::if_exists;
+use skep_compose::load::Need;
+use skep_compose::project::Project;
+use skep_compose::translate::clean;
+use skep_model::engine::project_backup::{Manifest, SavedData};
+use skep_model::volume::is_bind;
+
 use super::content::bind_sources;
 use super::failed;
 use super::folder::BackupFolder;
-use crate::archive;
-use crate::base::io_error::if_exists;
-use crate::cli::deploy::load::{LoadOptions, load_silently};
-use crate::cli::error::{CliError, plain, report};
-use crate::compose::load::Need;
-use crate::compose::project::Project;
-use crate::compose::translate::clean;
-use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::volume::is_bind;
+use crate::deploy::load::{LoadOptions, load_silently};
+use crate::error::{CliError, plain, report};
 
 const STAGING: &str = ".skep-restore";
 
@@ -285,7 +285,7 @@ impl Staged {
 
     /// An absolute path without the links that it will have after [`Self::merge`].
     pub(super) fn resolve_after_merge(&self, path: &Path) -> PathBuf {
-        archive::mounts::resolve_with(path, &|link| self.link_after_merge(link))
+        skep_archive::mounts::resolve_with(path, &|link| self.link_after_merge(link))
     }
 
     fn link_after_merge(&self, path: &Path) -> Option<PathBuf> {
@@ -398,11 +398,11 @@ fn has_no_links(path: &Path) -> bool {
     path.canonicalize().is_ok_and(|real| real == path)
 }
 
-fn unpack(archive: &Path, directory: &Path) -> Result<archive::Extracted, CliError> {
+fn unpack(archive: &Path, directory: &Path) -> Result<skep_archive::Extracted, CliError> {
     let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
     let root = created.and_then(|()| File::open(directory)).map_err(failed(directory))?;
     let mut source = BufReader::new(File::open(archive).map_err(failed(archive))?);
-    archive::restore(&mut source, root)
+    skep_archive::restore(&mut source, root)
         .map_err(|error| plain(format!("cannot unpack the project's files: {}", error.full_text())))
 }
 

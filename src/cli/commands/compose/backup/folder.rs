@@ -5,16 +5,17 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::failed;
-use crate::base::io_error::if_exists;
-use crate::base::units::human_size_3;
-use crate::cli::error::{CliError, error_line, plain, report};
-use crate::cli::output::atomic_file::{AtomicFile, require_mounted};
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::compose::translate::clean;
-use crate::model::engine::project_backup::{
+use skep_base::io_error::if_exists;
+use skep_base::units::human_size_3;
+use skep_compose::translate::clean;
+use skep_model::engine::project_backup::{
     Archive, MANIFEST, MANIFEST_BYTES_MAX, Manifest, directory_name, is_directory_name,
 };
+
+use super::failed;
+use crate::error::{CliError, error_line, plain, report};
+use crate::output::atomic_file::{AtomicFile, require_mounted};
+use crate::output::progress_bar::ProgressBar;
 
 const BUFFER_BYTES: usize = 256 << 10;
 

@@ -6,16 +6,17 @@
 
 use std::io::Read;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::client::{Client, Payload, encode};
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{has_loaded_tag, inspect, pull_pinned};
-use crate::model::engine::image::{ARCHIVE_SIZE_HEADER, ImageInspect};
-use crate::model::engine::project_backup::SavedService;
-use crate::model::image::reference::Reference;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::image::{ARCHIVE_SIZE_HEADER, ImageInspect};
+use skep_model::engine::project_backup::SavedService;
+use skep_model::image::reference::Reference;
+
+use crate::client::nodes::{self, NodeClient};
+use crate::client::{Client, Payload, encode};
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::error::{CliError, plain};
+use crate::images::{has_loaded_tag, inspect, pull_pinned};
 
 /// Writes the archive of the named image to the backup.
 type WriteArchive<'a> = &'a mut dyn FnMut(&str, &mut dyn Read) -> Result<(), CliError>;

@@ -44,11 +44,12 @@ mod unclaimed;
 use std::io;
 use std::path::Path;
 
+use skep_base::escape;
+
 pub(super) use self::restore::run as restore;
 pub(super) use self::save::run as save;
-use crate::base::escape;
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, plain};
+use crate::context::Context;
+use crate::error::{CliError, plain};
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
     |error| plain(format!("{}: {error}", path.display()))

@@ -2,16 +2,17 @@
 
 use std::path::Path;
 
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::project_files;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::load::{LoadOptions, load_silently};
-use crate::cli::deploy::spec::key_of;
-use crate::cli::error::CliError;
-use crate::compose::load::{Need, STANDARD_INPUT};
-use crate::compose::project::Project;
-use crate::model::compose_labels::CONFIG_FILES;
-use crate::model::engine::service::{Service, ServiceSpec};
+use skep_compose::load::{Need, STANDARD_INPUT};
+use skep_compose::project::Project;
+use skep_model::compose_labels::CONFIG_FILES;
+use skep_model::engine::service::{Service, ServiceSpec};
+
+use crate::context::Context;
+use crate::deploy::apply::project_files;
+use crate::deploy::cluster;
+use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::spec::key_of;
+use crate::error::CliError;
 
 /// The options of the last deploy. Those of this command only select the project, unless the deploy's
 /// no longer load it.

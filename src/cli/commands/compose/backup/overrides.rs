@@ -4,13 +4,14 @@
 //! copy's `.env` selects the override and the copy's name, so that a command without options never
 //! acts on the original.
 
+use skep_base::collections::BTreeSet;
+use skep_compose::node::Node;
+use skep_compose::project::Project;
+use skep_model::local_data::contains;
+
 use super::files::Staged;
 use super::targets::{Import, NodeView, Targets, redirected_source};
-use crate::base::collections::BTreeSet;
-use crate::cli::error::{CliError, plain};
-use crate::compose::node::Node;
-use crate::compose::project::Project;
-use crate::model::local_data::contains;
+use crate::error::{CliError, plain};
 
 const HEADER: &str =
     "# Written by 'skep compose restore'. It replaces the mounts of other projects' data.\n";

@@ -5,19 +5,20 @@
 
 use std::path::Path;
 
+use skep_base::collections::BTreeSet;
+use skep_compose::project::{Project, resolve_path};
+use skep_model::engine::project::ProjectFolder;
+use skep_model::engine::project_backup::Manifest;
+use skep_model::engine::volume::ClusterVolume;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{contains, overlaps};
+
 use super::content::{volume_names, writable_bind_sources};
-use crate::base::collections::BTreeSet;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::{Client, data};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::CliError;
-use crate::compose::project::{Project, resolve_path};
-use crate::model::engine::project::ProjectFolder;
-use crate::model::engine::project_backup::Manifest;
-use crate::model::engine::volume::ClusterVolume;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{contains, overlaps};
+use crate::client::project::ProjectClient;
+use crate::client::{Client, data};
+use crate::deploy::cluster::Cluster;
+use crate::deploy::spec::stack_of;
+use crate::error::CliError;
 
 /// A volume or a path of another project.
 pub(super) struct Foreign {

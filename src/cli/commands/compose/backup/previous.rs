@@ -9,22 +9,23 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_compose::project::Project;
+use skep_model::engine::project::ProjectState;
+use skep_model::engine::project_backup::{Archive, Manifest};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::local_data::parse_volume_name;
+use skep_model::volume::{argument, is_bind};
+
 use super::archived::{ArchivedCopy, Comparison};
 use super::content::{Content, bind_sources, volume_names};
 use super::folder::BackupFolder;
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::cli::args::compose_data::Backup as Args;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::error::{CliError, plain};
-use crate::cli::message::command_line;
-use crate::compose::project::Project;
-use crate::model::engine::project::ProjectState;
-use crate::model::engine::project_backup::{Archive, Manifest};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::local_data::parse_volume_name;
-use crate::model::volume::{argument, is_bind};
+use crate::args::compose_data::Backup as Args;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::key_of;
+use crate::error::{CliError, plain};
+use crate::message::command_line;
 
 /// The backup that a new one would replace.
 pub(super) struct Previous {

@@ -3,6 +3,16 @@
 use std::fs::File;
 use std::path::Path;
 
+use skep_archive::Privileged;
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_compose::project::Project;
+use skep_model::engine::project::ProjectChange;
+use skep_model::engine::project_backup::{Manifest, SavedData};
+use skep_model::engine::volume::ClusterVolume;
+use skep_model::local_data::overlaps;
+use skep_model::volume::{argument, is_bind};
+
 use super::files::Staged;
 use super::folder::BackupFolder;
 use super::overrides::Overrides;
@@ -10,29 +20,20 @@ use super::owners::{Owners, copies, original_data};
 use super::restored_images::RestoredImages;
 use super::targets::{Import, NodeView, Redirect, Targets, real_name};
 use super::{failed, require_local, warn};
-use crate::archive::Privileged;
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::cli::args::compose_data::Restore;
-use crate::cli::client::project::ProjectClient;
-use crate::cli::client::query::resolve_node;
-use crate::cli::client::{Client, Payload, data, encode};
-use crate::cli::commands::standby::ask;
-use crate::cli::commands::volume_archive;
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::bind_copy::BindCopy;
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::spec::stack_of;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::output::standby::explain_left_out;
-use crate::compose::project::Project;
-use crate::model::engine::project::ProjectChange;
-use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::engine::volume::ClusterVolume;
-use crate::model::local_data::overlaps;
-use crate::model::volume::{argument, is_bind};
+use crate::args::compose_data::Restore;
+use crate::client::project::ProjectClient;
+use crate::client::query::resolve_node;
+use crate::client::{Client, Payload, data, encode};
+use crate::commands::standby::ask;
+use crate::commands::volume_archive;
+use crate::context::Context;
+use crate::deploy::apply::bind_copy::BindCopy;
+use crate::deploy::cluster::Cluster;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::spec::stack_of;
+use crate::error::{CliError, plain};
+use crate::output::progress_bar::ProgressBar;
+use crate::output::standby::explain_left_out;
 
 const SET_ASIDE: &str = "is renamed to NAME.replaced-DATE-N";
 
@@ -47,7 +48,7 @@ struct Plan<'a> {
     command: String,
 }
 
-pub(in crate::cli::commands::compose) fn run(
+pub(in crate::commands::compose) fn run(
     args: &Restore,
     files: &LoadOptions,
     ctx: &mut Context,

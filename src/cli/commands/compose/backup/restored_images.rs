@@ -4,25 +4,26 @@
 //!
 //! **Invariant:** a restore moves no tag that another project uses, and none to an older image.
 
+use skep_base::collections::BTreeSet;
+use skep_base::escape;
+use skep_compose::translate::default_image;
+use skep_model::engine::image::ImageInspect;
+use skep_model::engine::project_backup::SavedService;
+use skep_model::image::platform::Platform;
+use skep_model::image::reference::{Reference, has_tag, strip_digest};
+use skep_model::volume::argument;
+
 use super::folder::BackupFolder;
 use super::images::{Holder, holders, look_up};
 use super::targets::Targets;
-use crate::base::collections::BTreeSet;
-use crate::base::escape;
-use crate::cli::args::image::Load;
-use crate::cli::client::encode;
-use crate::cli::client::nodes::{self, NodeClient};
-use crate::cli::commands::image;
-use crate::cli::context::{Context, Destination};
-use crate::cli::deploy::plan::variants::hosts;
-use crate::cli::deploy::spec::image_of;
-use crate::cli::error::{CliError, plain};
-use crate::compose::translate::default_image;
-use crate::model::engine::image::ImageInspect;
-use crate::model::engine::project_backup::SavedService;
-use crate::model::image::platform::Platform;
-use crate::model::image::reference::{Reference, has_tag, strip_digest};
-use crate::model::volume::argument;
+use crate::args::image::Load;
+use crate::client::encode;
+use crate::client::nodes::{self, NodeClient};
+use crate::commands::image;
+use crate::context::{Context, Destination};
+use crate::deploy::plan::variants::hosts;
+use crate::deploy::spec::image_of;
+use crate::error::{CliError, plain};
 
 pub(super) struct RestoredImages<'a> {
     targets: &'a Targets<'a>,

@@ -4,35 +4,36 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use skep_archive::{ArchiveError, Backup, copy_backup};
+use skep_base::escape;
+use skep_base::units::human_size_3;
+use skep_compose::project::Project;
+use skep_model::engine::project::{ProjectFiles, ProjectState};
+use skep_model::engine::project_backup::{Manifest, SavedData};
+use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::swarm::Swarm;
+
 use super::content::{Content, bind_sources, saved_service, source_of, targets_of};
 use super::earlier::{self, EarlierFolder};
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
 use super::previous::{Previous, saved_read_only, unfinished_update};
 use super::{differences, failed, options, require_local, stop, unclaimed, warn};
-use crate::archive::{ArchiveError, Backup, copy_backup};
-use crate::base::escape;
-use crate::base::units::human_size_3;
-use crate::cli::args::compose_data::Backup as Args;
-use crate::cli::attach::signals;
-use crate::cli::client::{Payload, data};
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::project_files;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::cluster::older_disk;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::load::LoadOptions;
-use crate::cli::deploy::select::{load_project, load_stack};
-use crate::cli::deploy::spec::key_of;
-use crate::cli::error::{CliError, plain};
-use crate::cli::export_stream::ExportStream;
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::cli::output::standby::explain_left_out;
-use crate::compose::project::Project;
-use crate::model::engine::project::{ProjectFiles, ProjectState};
-use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::engine::service::ServiceSpec;
-use crate::model::engine::swarm::Swarm;
+use crate::args::compose_data::Backup as Args;
+use crate::attach::signals;
+use crate::client::{Payload, data};
+use crate::context::Context;
+use crate::deploy::apply::project_files;
+use crate::deploy::cluster;
+use crate::deploy::cluster::older_disk;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::load::LoadOptions;
+use crate::deploy::select::{load_project, load_stack};
+use crate::deploy::spec::key_of;
+use crate::error::{CliError, plain};
+use crate::export_stream::ExportStream;
+use crate::output::progress_bar::ProgressBar;
+use crate::output::standby::explain_left_out;
 
 /// Says whether a signal has arrived.
 type Interrupt<'a> = &'a dyn Fn() -> bool;
@@ -66,7 +67,7 @@ struct Plan {
     manifest: Manifest,
 }
 
-pub(in crate::cli::commands::compose) fn run(
+pub(in crate::commands::compose) fn run(
     args: &Args,
     files: &LoadOptions,
     ctx: &mut Context,

@@ -3,19 +3,20 @@
 //! **Invariant:** the project's record names a service before the backup stops it. If the command
 //! dies, the cluster check reports that service, and the next backup starts it.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::attach::signals;
-use crate::cli::client::data::feature_level;
-use crate::cli::commands::compose::lifecycle;
-use crate::cli::context::Context;
-use crate::cli::deploy::apply::stop;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::error::{CliError, plain};
-use crate::cli::update_lock::try_lock_backup;
-use crate::model::engine::project::ProjectChange;
-use crate::model::engine::service::Service;
-use crate::model::project_record::HISTORY_LEVEL;
+use skep_base::collections::BTreeSet;
+use skep_model::engine::project::ProjectChange;
+use skep_model::engine::service::Service;
+use skep_model::project_record::HISTORY_LEVEL;
+
+use crate::attach::signals;
+use crate::client::data::feature_level;
+use crate::commands::compose::lifecycle;
+use crate::context::Context;
+use crate::deploy::apply::stop;
+use crate::deploy::cluster;
+use crate::deploy::deployed::Deployed;
+use crate::error::{CliError, plain};
+use crate::update_lock::try_lock_backup;
 
 /// Starts the services that an interrupted backup has left stopped. A failure is only a warning,
 /// because the cluster check still reports them, and their data still needs its backup.

@@ -9,21 +9,22 @@
 
 use std::path::Path;
 
+use skep_base::collections::BTreeMap;
+use skep_compose::project::{Project, resolve_path};
+use skep_compose::translate::clean;
+use skep_model::engine::node::Node;
+use skep_model::engine::project_backup::{Manifest, SavedData};
+use skep_model::engine::volume::DataStatus;
+use skep_model::local_data::contains;
+use skep_model::node::NodeState;
+use skep_model::volume::is_bind;
+
 use super::content::bind_sources;
 use super::files::Staged;
 use super::owners::{Foreign, Owners};
-use crate::base::collections::BTreeMap;
-use crate::cli::client::{Client, encode};
-use crate::cli::deploy::cluster::Cluster;
-use crate::cli::error::{CliError, plain};
-use crate::compose::project::{Project, resolve_path};
-use crate::compose::translate::clean;
-use crate::model::engine::node::Node;
-use crate::model::engine::project_backup::{Manifest, SavedData};
-use crate::model::engine::volume::DataStatus;
-use crate::model::local_data::contains;
-use crate::model::node::NodeState;
-use crate::model::volume::is_bind;
+use crate::client::{Client, encode};
+use crate::deploy::cluster::Cluster;
+use crate::error::{CliError, plain};
 
 /// The subdirectory of the restored folder that has the redirected paths.
 const REDIRECTED: &str = "restored-data";

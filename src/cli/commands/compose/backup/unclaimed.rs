@@ -4,20 +4,21 @@
 //! The backup saves the project's own volumes. Any other data may be large and belong to a service
 //! that has never run, so the backup names it, and saves it with `--include`.
 
+use skep_base::escape;
+use skep_compose::project::Project;
+use skep_model::engine::node::Node;
+use skep_model::engine::project::{LeftOut, ProjectGroup, ProjectState};
+use skep_model::engine::volume::Volume;
+use skep_model::host_path::may_hold_data;
+use skep_model::local_data::{contains, overlaps};
+use skep_model::volume::is_bind;
+
 use super::content::{volume_names, writable_bind_sources};
-use crate::base::escape;
-use crate::cli::args::compose_data::Backup as Args;
-use crate::cli::client::{data, encode};
-use crate::cli::commands::standby::normalize;
-use crate::cli::context::Context;
-use crate::cli::error::CliError;
-use crate::compose::project::Project;
-use crate::model::engine::node::Node;
-use crate::model::engine::project::{LeftOut, ProjectGroup, ProjectState};
-use crate::model::engine::volume::Volume;
-use crate::model::host_path::may_hold_data;
-use crate::model::local_data::{contains, overlaps};
-use crate::model::volume::is_bind;
+use crate::args::compose_data::Backup as Args;
+use crate::client::{data, encode};
+use crate::commands::standby::normalize;
+use crate::context::Context;
+use crate::error::CliError;
 
 /// Adds that data to the groups of `state`, or to what is left out. `file` has all profiles.
 pub(super) fn add(

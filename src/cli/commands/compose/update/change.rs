@@ -1,17 +1,18 @@
 //! The update of one service, and its writes.
 
-use crate::base::collections::BTreeSet;
-use crate::cli::client::{Client, services};
-use crate::cli::deploy::apply::failed_to;
-use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
-use crate::cli::deploy::plan::variants::Manifests;
-use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::error::CliError;
-use crate::cli::images::copy_pin;
-use crate::cli::tasks::ObservedTask;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::image::reference::{Reference, strip_digest};
-use crate::model::update_labels::UpdateLabels;
+use skep_base::collections::BTreeSet;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::image::reference::{Reference, strip_digest};
+use skep_model::update_labels::UpdateLabels;
+
+use crate::client::{Client, services};
+use crate::deploy::apply::failed_to;
+use crate::deploy::plan::restarts::LABEL_DEPENDENCIES;
+use crate::deploy::plan::variants::Manifests;
+use crate::deploy::spec::{container, image_of};
+use crate::error::CliError;
+use crate::images::copy_pin;
+use crate::tasks::ObservedTask;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {

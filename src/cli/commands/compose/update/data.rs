@@ -2,25 +2,26 @@
 
 use std::time::Instant;
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::service::Service;
+use skep_model::engine::standby::{RestorePoint, Standby};
+use skep_model::engine::state::StandbyState;
+use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::local_data::contains;
+use skep_model::restore_point::Reason;
+use skep_model::update_labels::RestorePoints;
+use skep_model::volume::{argument, describe};
+
 use super::change::edit_labels;
 use super::monitor::pause;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::args::standby::Restore;
-use crate::cli::client::{Client, encode};
-use crate::cli::commands::standby;
-use crate::cli::context::Context;
-use crate::cli::deploy::plan;
-use crate::cli::deploy::plan::services::ServicePlan;
-use crate::cli::error::{CliError, plain};
-use crate::cli::output::age::now_micros;
-use crate::model::engine::service::Service;
-use crate::model::engine::standby::{RestorePoint, Standby};
-use crate::model::engine::state::StandbyState;
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::local_data::contains;
-use crate::model::restore_point::Reason;
-use crate::model::update_labels::RestorePoints;
-use crate::model::volume::{argument, describe};
+use crate::args::standby::Restore;
+use crate::client::{Client, encode};
+use crate::commands::standby;
+use crate::context::Context;
+use crate::deploy::plan;
+use crate::deploy::plan::services::ServicePlan;
+use crate::error::{CliError, plain};
+use crate::output::age::now_micros;
 
 /// Longer than the leader tries to create a restore point.
 const POINT_TIMEOUT_SECS: u64 = 150;
@@ -53,7 +54,7 @@ pub(super) fn standbys(
     data: &BTreeSet<String>,
     points: &RestorePoints,
 ) -> Result<Vec<Standby>, CliError> {
-    let (all, mut chosen) = (crate::cli::client::standbys::fetch(client)?, Vec::<Standby>::new());
+    let (all, mut chosen) = (crate::client::standbys::fetch(client)?, Vec::<Standby>::new());
     let mut missing = Vec::new();
     for name in data {
         let covering = all.iter().filter(|standby| standby.covers(name));
@@ -82,7 +83,7 @@ pub(super) fn standbys(
 
 /// Creates a restore point with all writes up to this call. Returns its time.
 pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
-    let names = crate::cli::output::standby::names(standby);
+    let names = crate::output::standby::names(standby);
     ctx.print_line(&format!("Creating a restore point of {names}"))?;
     let failure =
         || plain(format!("cannot create a restore point of {names}: see 'skep volume standby ls'"));
@@ -112,8 +113,7 @@ fn wait_for_round(
     while start.elapsed().as_secs() < POINT_TIMEOUT_SECS {
         let is_handled =
             |standby: &&Standby| standby.id == id && standby.point_requests.contains(request);
-        if let Some(standby) = crate::cli::client::standbys::fetch(client)?.iter().find(is_handled)
-        {
+        if let Some(standby) = crate::client::standbys::fetch(client)?.iter().find(is_handled) {
             // The leader also ends a request by giving up.
             return Ok(standby
                 .age

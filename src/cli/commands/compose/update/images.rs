@@ -1,22 +1,23 @@
 //! Looks up and pulls the images of an update.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::task::TaskSpec;
+use skep_model::image::reference::{has_tag, strip_digest};
+use skep_model::local_data::LABEL_IMAGE;
+use skep_model::verdict::Verdict;
+
 use super::change::Change;
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::{Client, nodes};
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::spec::{container, image_of};
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::cli::images::{Lookup, copy_pin, has_loaded_tag, inspect, pin, pull_pinned};
-use crate::cli::live_view::{self, Mark};
-use crate::cli::parse::value;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::task::TaskSpec;
-use crate::model::image::reference::{has_tag, strip_digest};
-use crate::model::local_data::LABEL_IMAGE;
-use crate::model::verdict::Verdict;
+use crate::client::{Client, nodes};
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::deploy::spec::key_of;
+use crate::deploy::spec::{container, image_of};
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::{CliError, plain};
+use crate::images::{Lookup, copy_pin, has_loaded_tag, inspect, pin, pull_pinned};
+use crate::live_view::{self, Mark};
+use crate::parse::value;
 
 const WATCHTOWER: &str = "com.centurylinklabs.watchtower.";
 

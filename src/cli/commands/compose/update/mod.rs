@@ -23,23 +23,24 @@ mod plan;
 mod repaired;
 mod updater;
 
+use skep_model::engine::service::Service;
+use skep_model::kind::ServiceKind;
+use skep_model::update_labels::LEVEL;
+use skep_model::volume::argument;
+
 use self::change::Change;
 use self::plan::UpdatePlan;
 use self::updater::Updater;
-use crate::cli::args::compose::Update;
-use crate::cli::client::data::feature_level;
-use crate::cli::client::standbys;
-use crate::cli::context::Context;
-use crate::cli::deploy::cluster::removed_services;
-use crate::cli::deploy::deployed::Deployed;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::cli::update_lock::lock;
-use crate::model::engine::service::Service;
-use crate::model::kind::ServiceKind;
-use crate::model::update_labels::LEVEL;
-use crate::model::volume::argument;
+use crate::args::compose::Update;
+use crate::client::data::feature_level;
+use crate::client::standbys;
+use crate::context::Context;
+use crate::deploy::cluster::removed_services;
+use crate::deploy::deployed::Deployed;
+use crate::deploy::spec::key_of;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::{CliError, plain};
+use crate::update_lock::lock;
 
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let _lock = lock(&project.name, ctx)?;

@@ -7,13 +7,14 @@
 use std::io::{BufRead as _, BufReader, ErrorKind, Read};
 use std::time::Duration;
 
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::client::Client;
-use crate::cli::client::query::Filters;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::CliError;
-use crate::cli::images::NODE_TIMEOUT_SECS;
-use crate::model::engine::event::EventMessage;
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::event::EventMessage;
+
+use crate::client::Client;
+use crate::client::query::Filters;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::CliError;
+use crate::images::NODE_TIMEOUT_SECS;
 
 /// A slower response has waited for the managers to reach each other.
 const QUORUM_DELAY: Duration = Duration::from_secs(3);

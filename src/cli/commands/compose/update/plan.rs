@@ -1,31 +1,32 @@
 //! Finds the services that an update changes, and orders them. Planning writes nothing.
 
+use skep_base::collections::BTreeSet;
+use skep_compose::project::closure;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
+use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::image::reference::strip_digest;
+
 use super::change::{Change, Stage};
 use super::images::{self, Lookups};
 use super::{data, is_unfinished};
-use crate::base::collections::BTreeSet;
-use crate::cli::args::compose::Update;
-use crate::cli::client::Client;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::plan::images::is_older;
-use crate::cli::deploy::plan::restarts::LABEL_DEPENDENCIES;
-use crate::cli::deploy::plan::services::{ServicePlan, deployed_checksum};
-use crate::cli::deploy::plan::update_state::has_failed;
-use crate::cli::deploy::plan::variants::{self, Manifests};
-use crate::cli::deploy::plan::{self};
-use crate::cli::deploy::spec::{dependencies, image_of, key_of};
-use crate::cli::deploy::wait::is_idle;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::{CliError, plain};
-use crate::cli::live_view::{self, Mark};
-use crate::cli::tasks::ObservedTask;
-use crate::compose::project::closure;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{Service, ServiceCheck, ServiceSpec};
-use crate::model::engine::volume::ClusterVolumeList;
-use crate::model::image::reference::strip_digest;
+use crate::args::compose::Update;
+use crate::client::Client;
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::deploy::cluster;
+use crate::deploy::plan;
+use crate::deploy::plan::images::is_older;
+use crate::deploy::plan::restarts::LABEL_DEPENDENCIES;
+use crate::deploy::plan::services::{ServicePlan, deployed_checksum};
+use crate::deploy::plan::update_state::has_failed;
+use crate::deploy::plan::variants::{self, Manifests};
+use crate::deploy::spec::{dependencies, image_of, key_of};
+use crate::deploy::wait::is_idle;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::{CliError, plain};
+use crate::live_view::{self, Mark};
+use crate::tasks::ObservedTask;
 
 pub(super) struct UpdatePlan {
     /// Each follows those of its dependencies.

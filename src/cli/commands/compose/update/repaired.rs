@@ -1,20 +1,21 @@
 //! Finishes an unfinished update whose services work by now, as after a repair and `up`. Otherwise a
 //! rollback of the next update would return to this one's images and data.
 
+use skep_compose::stack::Condition;
+use skep_model::compose_labels::POST_START;
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::update_labels::UpdateLabels;
+use skep_model::verdict::Verdict;
+
 use super::change::edit;
 use super::is_unfinished;
-use crate::cli::args::compose::Update;
-use crate::cli::context::Context;
-use crate::cli::deploy::spec::{dependencies, image_of};
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::error::CliError;
-use crate::cli::output::age::{now_micros, parse_micros};
-use crate::cli::tasks::ObservedTask;
-use crate::compose::stack::Condition;
-use crate::model::compose_labels::POST_START;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::update_labels::UpdateLabels;
-use crate::model::verdict::Verdict;
+use crate::args::compose::Update;
+use crate::context::Context;
+use crate::deploy::spec::{dependencies, image_of};
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::error::CliError;
+use crate::output::age::{now_micros, parse_micros};
+use crate::tasks::ObservedTask;
 
 /// A service does not work while its current definition has exited within this time.
 const CRASH_WINDOW_SECS: u64 = 3600;

@@ -3,26 +3,27 @@
 //! The services without data come first, so that their failure costs no restore. None of them
 //! depends on a service with data.
 
+use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::standby::Standby;
+use skep_model::update_labels::{RestorePoints, UpdateLabels};
+
 use super::change::{Change, Stage, edit, edit_labels};
 use super::monitor::{self, Monitor};
 use super::outages::Outages;
 use super::{choices, data, images, is_unfinished};
-use crate::cli::args::compose::Update;
-use crate::cli::attach::signals::INTERRUPTED;
-use crate::cli::context::Context;
-use crate::cli::credentials::registry_auth;
-use crate::cli::deploy::apply::hooks;
-use crate::cli::deploy::cluster;
-use crate::cli::deploy::spec::image_of;
-use crate::cli::deploy::spec::key_of;
-use crate::cli::deploy::wait::snapshot::Snapshot;
-use crate::cli::deploy::wait::{is_idle, wait_until_stopped};
-use crate::cli::error::{CliError, plain, report};
-use crate::cli::images::move_tags;
-use crate::cli::live_view::Mark;
-use crate::model::engine::service::{Service, ServiceSpec};
-use crate::model::engine::standby::Standby;
-use crate::model::update_labels::{RestorePoints, UpdateLabels};
+use crate::args::compose::Update;
+use crate::attach::signals::INTERRUPTED;
+use crate::context::Context;
+use crate::credentials::registry_auth;
+use crate::deploy::apply::hooks;
+use crate::deploy::cluster;
+use crate::deploy::spec::image_of;
+use crate::deploy::spec::key_of;
+use crate::deploy::wait::snapshot::Snapshot;
+use crate::deploy::wait::{is_idle, wait_until_stopped};
+use crate::error::{CliError, plain, report};
+use crate::images::move_tags;
+use crate::live_view::Mark;
 
 pub(super) struct Updater<'a> {
     args: &'a Update,

@@ -14,20 +14,20 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW, O_PATH};
+use skep_archive::{ArchiveError, ExtractOptions, Owner, Packer, Rename, Symlinks, Tree};
+use skep_base::base64;
+use skep_base::units::human_size;
+use skep_model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
+use skep_model::error_code::ErrorCode;
 
-pub(in crate::cli) use self::paths::split_container;
+pub(crate) use self::paths::split_container;
 use self::paths::{Existing, Source, requires_directory, resolve_destination};
-use crate::archive::{self, ArchiveError, ExtractOptions, Owner, Packer, Rename, Symlinks, Tree};
-use crate::base::base64;
-use crate::base::units::human_size;
-use crate::cli::args::cp::Cp;
-use crate::cli::client::{Client, Payload, Response, encode};
-use crate::cli::context::Context;
-use crate::cli::error::{CliError, error_line, plain};
-use crate::cli::json;
-use crate::cli::output::progress_bar::ProgressBar;
-use crate::model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
-use crate::model::error_code::ErrorCode;
+use crate::args::cp::Cp;
+use crate::client::{Client, Payload, Response, encode};
+use crate::context::Context;
+use crate::error::{CliError, error_line, plain};
+use crate::json;
+use crate::output::progress_bar::ProgressBar;
 
 /// Symbolic links followed at a local destination before it counts as a loop.
 const LINKS_MAX: usize = 40;
@@ -38,7 +38,7 @@ struct Remote<'a> {
     container: &'a str,
 }
 
-pub(in crate::cli) fn run(args: &Cp, ctx: &mut Context) -> Result<(), CliError> {
+pub(crate) fn run(args: &Cp, ctx: &mut Context) -> Result<(), CliError> {
     let client = ctx.client.clone();
     let shows_progress = !args.quiet && ctx.is_terminal && args.destination != "-";
     let bytes = match (split_container(&args.source), split_container(&args.destination)) {
@@ -94,7 +94,7 @@ fn download(
         may_change_type: false,
     };
     let mut body = ProgressBar::new("Receiving", None).quiet(!shows_progress).reader(response.body);
-    let skipped = archive::extract(&mut body, &tree, options).map_err(download_error)?;
+    let skipped = skep_archive::extract(&mut body, &tree, options).map_err(download_error)?;
     if skipped > 0 {
         error_line(&format!("WARNING: skipped {skipped} device files; copy them as root with -a"))?;
     }

@@ -3,11 +3,11 @@
 use std::ffi::OsStr;
 use std::path::Path;
 
-use crate::cli::error::{CliError, plain};
+use crate::error::{CliError, plain};
 
 /// Splits `CONTAINER:PATH`. Returns `None` for a local path, which must start with `/` or `.` if it
 /// contains a colon.
-pub(in crate::cli) fn split_container(argument: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_container(argument: &str) -> Option<(&str, &str)> {
     argument.split_once(':').filter(|_| !argument.starts_with(['/', '.', ':']))
 }
 

@@ -1,9 +1,10 @@
 //! Progress of a job, whose tasks each run to completion once.
 
+use skep_model::verdict::Verdict;
+
 use super::{STEPS, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, task_line};
-use crate::cli::tasks::by_slot;
-use crate::cli::text::short_id;
-use crate::model::verdict::Verdict;
+use crate::tasks::by_slot;
+use crate::text::short_id;
 
 impl Watch {
     /// Processes one poll result for a job.

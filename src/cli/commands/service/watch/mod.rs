@@ -4,17 +4,18 @@
 mod job;
 mod task_errors;
 
+use skep_base::collections::BTreeMap;
+use skep_base::escape;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::{PullStatus, Task};
+use skep_model::service::UpdateState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
 use self::task_errors::TaskErrors;
-use crate::base::collections::BTreeMap;
-use crate::base::escape;
-use crate::cli::output::{cause, task_pull};
-use crate::cli::tasks::{ObservedTask, by_slot, describe};
-use crate::cli::text::{ellipsis, short_id};
-use crate::model::engine::service::Service;
-use crate::model::engine::task::{PullStatus, Task};
-use crate::model::service::UpdateState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::output::{cause, task_pull};
+use crate::tasks::{ObservedTask, by_slot, describe};
+use crate::text::{ellipsis, short_id};
 
 /// Per-task lines are shown only for services with at most this many tasks.
 const TASK_LINES_MAX: u64 = 20;
@@ -65,7 +66,7 @@ struct TaskLine {
 
 /// Tracks a service's progress across polls.
 #[derive(Clone, Debug, Default)]
-pub struct Watch {
+pub(crate) struct Watch {
     /// The time since which all tasks have been running, in milliseconds.
     running_since: Option<u64>,
     /// The time since which all replicas that do not run have been without a successor.

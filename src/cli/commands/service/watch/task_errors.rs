@@ -1,9 +1,10 @@
 //! Reports the task errors that the progress lines do not show, each one once.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::task::TaskState;
+
 use super::{ServiceSnapshot, has_error};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::tasks::describe;
-use crate::model::task::TaskState;
+use crate::tasks::describe;
 
 /// Distinct errors that one wait tracks. Further ones are not reported.
 const ERRORS_MAX: usize = 20;

@@ -1,11 +1,12 @@
 //! Tests of convergence detection and progress lines.
 
+use skep_model::engine::Empty;
+use skep_model::engine::node::Node;
+use skep_model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateStatus};
+use skep_model::node::NodeState;
+
 use super::*;
-use crate::cli::tasks::observe;
-use crate::model::engine::Empty;
-use crate::model::engine::node::Node;
-use crate::model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateStatus};
-use crate::model::node::NodeState;
+use crate::tasks::observe;
 
 /// What the daemon returns in one poll.
 #[derive(Clone, Default)]

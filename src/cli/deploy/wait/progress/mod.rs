@@ -1,17 +1,18 @@
 //! Follows the services of a stack until they run, complete or fail.
 
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::stack::Condition;
+use skep_model::engine::service::Service;
+use skep_model::engine::task::{PullStatus, Task};
+use skep_model::service::UpdateState;
+use skep_model::task::TaskState;
+use skep_model::verdict::Verdict;
+
 use super::snapshot::{Snapshot, is_periodic};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::cli::deploy::options::Goal;
-use crate::cli::output::age::{now_micros, parse_micros};
-use crate::cli::output::{schedule, task_pull};
-use crate::cli::tasks::{ObservedTask, describe, explain};
-use crate::compose::stack::Condition;
-use crate::model::engine::service::Service;
-use crate::model::engine::task::{PullStatus, Task};
-use crate::model::service::UpdateState;
-use crate::model::task::TaskState;
-use crate::model::verdict::Verdict;
+use crate::deploy::options::Goal;
+use crate::output::age::{now_micros, parse_micros};
+use crate::output::{schedule, task_pull};
+use crate::tasks::{ObservedTask, describe, explain};
 
 /// A service fails if one of its slots needs more tasks than this during a deploy.
 const ATTEMPTS_MAX: usize = 3;

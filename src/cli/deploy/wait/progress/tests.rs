@@ -1,11 +1,12 @@
 //! When a service counts as converged or failed.
 
+use skep_model::engine::service::{ReplicatedService, UpdateStatus};
+use skep_model::engine::task::RestartPolicy;
+use skep_model::engine::task::Task;
+use skep_model::node::NodeState;
+
 use super::*;
-use crate::cli::tasks::observe;
-use crate::model::engine::service::{ReplicatedService, UpdateStatus};
-use crate::model::engine::task::RestartPolicy;
-use crate::model::engine::task::Task;
-use crate::model::node::NodeState;
+use crate::tasks::observe;
 
 /// Feeds a written service with one replica the snapshots `SECOND: TASK…`, where a task is
 /// `ID=STATE[=ERROR]` and `update=STATE` sets the update status. Returns the outcome after each.
@@ -101,7 +102,7 @@ fn a_service_converges_or_fails_with_the_cause() {
 
 #[test]
 fn a_task_on_a_down_node_gets_a_remedy_until_it_has_a_replacement() {
-    let mut node = crate::model::engine::node::Node { id: "2".into(), ..<_>::default() };
+    let mut node = skep_model::engine::node::Node { id: "2".into(), ..<_>::default() };
     (node.status.state, node.description.hostname) = (NodeState::Down, "pi2".into());
     let task = |node: &str| Task {
         slot: 1,

@@ -1,4 +1,4 @@
-//! Stores the [baseline](crate::model::edits) of each configuration bind: the content that this
+//! Stores the [baseline](skep_model::edits) of each configuration bind: the content that this
 //! node's copy last had in common with the copy that services use.
 //!
 //! The node records it when a move takes the bind away, and when a client has delivered the node's
@@ -11,18 +11,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_model::engine::volume::Fingerprint;
+use skep_model::local_data::contains;
+use skep_model::volume::NODE_VOLUMES_MAX;
+use skep_os::disk::state_file;
+use skep_transfer::rounds::Tree;
 
-use crate::base::collections::BTreeMap;
-use crate::host::disk::state_file;
-use crate::host::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::{Volumes, failed};
-use crate::host::runtime::{data_version, fs_timeout};
-use crate::host::transfer::rounds::Tree;
-use crate::model::encoding::wire::Kind;
-use crate::model::engine::volume::Fingerprint;
-use crate::model::local_data::contains;
-use crate::model::volume::NODE_VOLUMES_MAX;
+use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::{Volumes, failed};
+use crate::runtime::{data_version, fs_timeout};
 
 const DIRECTORY: &str = "node/bind-baselines";
 const VERSION: u16 = 1;
@@ -40,14 +40,14 @@ impl Volumes {
     }
 
     /// `None` if the bind has no baseline, or its file is damaged.
-    pub(in crate::host::runtime) fn baseline(&self, name: &str) -> Option<Fingerprint> {
+    pub(in crate::runtime) fn baseline(&self, name: &str) -> Option<Fingerprint> {
         let stored = state_file::read(&self.baseline_file(name), Kind::BIND_BASELINE, VERSION);
         let StoredBaseline { path, digest, entries } = stored.ok()??;
         (path == name).then_some(Fingerprint { digest, entries })
     }
 
     /// Stores or drops a baseline. Writes nothing if it is unchanged.
-    pub(crate) fn set_baseline(
+    pub fn set_baseline(
         &self,
         name: &str,
         baseline: Option<Fingerprint>,
@@ -69,7 +69,7 @@ impl Volumes {
     }
 
     /// Records the content of the configuration at and below `root`, which a move takes away.
-    pub(in crate::host::runtime::volume) fn record_moved_baselines(&self, root: &str) {
+    pub(in crate::runtime::volume) fn record_moved_baselines(&self, root: &str) {
         for (name, claim) in &self.current_claims() {
             if claim.is_unwritten && contains(root, name) {
                 self.record_baseline(name);
@@ -78,7 +78,7 @@ impl Volumes {
     }
 
     /// Records the content of those of these binds that are live configuration with a standby.
-    pub(in crate::host::runtime) fn record_standby_baselines(&self, names: &[String]) {
+    pub(in crate::runtime) fn record_standby_baselines(&self, names: &[String]) {
         for name in names {
             let Some(claim) = self.claim(name) else { continue };
             // The claim of a promotion arrives before its files.
@@ -112,8 +112,9 @@ fn make_room(directory: &Path) -> Result<(), RuntimeError> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::encoding::wire;
+
     use super::*;
-    use crate::model::encoding::wire;
 
     #[test]
     fn the_file_format_is_stable() {

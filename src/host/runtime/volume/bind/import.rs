@@ -9,21 +9,22 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_model::engine::volume::Fingerprint;
+
 use super::Obstacle;
 use super::merge::Merge;
 use super::publish::{Previous, add_missing, create_staging, staging_name, unused_path};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::archive::{ImportError, ImportMode, extract};
-use crate::host::runtime::volume::claims::new_stamp;
-use crate::host::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
-use crate::host::runtime::{Runtime, copyup, data_status, data_version};
-use crate::model::engine::volume::Fingerprint;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::archive::{ImportError, ImportMode, extract};
+use crate::runtime::volume::claims::new_stamp;
+use crate::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
+use crate::runtime::{Runtime, copyup, data_status, data_version};
 
 impl Runtime {
     /// An [`ImportMode::Update`] that keeps the files which only this node has changed since
     /// `baseline`. Returns the path of the files that it has set aside.
-    pub(crate) fn merge_bind(
+    pub fn merge_bind(
         &self,
         name: &str,
         source: &mut dyn Read,
@@ -34,7 +35,7 @@ impl Runtime {
 }
 
 impl Volumes {
-    pub(in crate::host::runtime::volume) fn import_bind(
+    pub(in crate::runtime::volume) fn import_bind(
         &self,
         name: &str,
         source: &mut dyn Read,
@@ -45,7 +46,7 @@ impl Volumes {
     }
 
     /// Returns the path of the files that an update has set aside.
-    pub(in crate::host::runtime::volume) fn import_against(
+    pub(in crate::runtime::volume) fn import_against(
         &self,
         name: &str,
         source: &mut dyn Read,

@@ -13,13 +13,13 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
+use skep_model::edits::Edits;
+use skep_model::engine::volume::Fingerprint;
 
 use super::publish::rename;
-use crate::host::runtime::copyup;
-use crate::host::runtime::data_version::Content;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::model::edits::Edits;
-use crate::model::engine::volume::Fingerprint;
+use crate::runtime::copyup;
+use crate::runtime::data_version::Content;
+use crate::runtime::error::{IoContext, RuntimeError};
 
 pub(super) struct Merge<'a> {
     path: &'a Path,

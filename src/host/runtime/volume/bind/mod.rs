@@ -24,14 +24,16 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_archive::mounts::resolve;
+use skep_model::host_path::may_hold_data;
+use skep_model::protocol::delivery::clean_path;
+use skep_os::clock;
+use skep_os::mount_table;
+
 use super::Volumes;
-use crate::host::os::clock;
-use crate::host::os::mount_table::{self, resolve};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::fs_timeout;
-use crate::host::runtime::mounts::require_mounted;
-use crate::model::host_path::may_hold_data;
-use crate::model::protocol::delivery::clean_path;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::fs_timeout;
+use crate::runtime::mounts::require_mounted;
 
 /// Why a path should keep its name, from the strongest reason to the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]

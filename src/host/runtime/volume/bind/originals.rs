@@ -8,14 +8,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_model::edits::Edits;
+use skep_model::volume_copy::Stamp;
+
 use super::merge::Merge;
 use super::publish::{Previous, add_missing, entries, set_differences_aside, unused_path};
 use super::{Obstacle, locate};
-use crate::host::runtime::data_status;
-use crate::host::runtime::error::RuntimeError;
-use crate::host::runtime::volume::Volumes;
-use crate::model::edits::Edits;
-use crate::model::volume_copy::Stamp;
+use crate::runtime::data_status;
+use crate::runtime::error::RuntimeError;
+use crate::runtime::volume::Volumes;
 
 /// The leader sends the claim just before its request, on another connection. Without the claim
 /// after this many polls, the node treats the copy as data that services write.
@@ -27,7 +28,7 @@ const PROJECT_FILES: [&str; 4] = ["compose.", "docker-compose.", ".env", ".git"]
 
 impl Volumes {
     /// Like [`Self::publish_bind`].
-    pub(in crate::host::runtime::volume) fn publish_moved_bind(
+    pub(in crate::runtime::volume) fn publish_moved_bind(
         &self,
         name: &str,
         staged: &Path,

@@ -8,16 +8,17 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use skep_model::volume_copy::Stamp;
+use skep_os::clock;
+use skep_transfer::rounds::Tree;
+
 use super::{Obstacle, locate};
-use crate::host::os::clock;
-use crate::host::runtime::copyup;
-use crate::host::runtime::data_version::are_identical;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::transfer::sync_dir;
-use crate::host::runtime::volume::{Volumes, remove_tree};
-use crate::host::transfer::rounds::Tree;
-use crate::model::volume_copy::Stamp;
+use crate::runtime::copyup;
+use crate::runtime::data_version::are_identical;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::transfer::sync_dir;
+use crate::runtime::volume::{Volumes, remove_tree};
 
 /// What a publication found at the path.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub(crate) enum Previous {
 
 impl Volumes {
     /// Fails if `weakest` or a stronger obstacle forbids replacing a path that [`locate`] returned.
-    pub(in crate::host::runtime::volume) fn check_replaceable(
+    pub(in crate::runtime::volume) fn check_replaceable(
         &self,
         path: &Path,
         weakest: Obstacle,
@@ -46,7 +47,7 @@ impl Volumes {
 
     /// Renames `staged`, which is synced and on the same mount, to the bind source. Safe to repeat
     /// while `staged` exists. Other files never have the new stamp, even after a crash.
-    pub(in crate::host::runtime::volume) fn publish_bind(
+    pub(in crate::runtime::volume) fn publish_bind(
         &self,
         name: &str,
         staged: &Path,
@@ -77,7 +78,7 @@ impl Volumes {
     }
 
     /// Calls `work` while no other thread renames this bind source.
-    pub(in crate::host::runtime::volume) fn with_bind_locked<T>(
+    pub(in crate::runtime::volume) fn with_bind_locked<T>(
         &self,
         name: &str,
         work: impl FnOnce() -> Result<T, RuntimeError>,

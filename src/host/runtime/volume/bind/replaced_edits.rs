@@ -5,15 +5,16 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::collections::BTreeMap;
-use crate::base::sync::Mutex;
-use crate::host::runtime::volume::Volumes;
-use crate::model::engine::volume::ReplacedEdit;
-use crate::model::volume_copy::Stamp;
+use skep_base::collections::BTreeMap;
+use skep_base::sync::Mutex;
+use skep_model::engine::volume::ReplacedEdit;
+use skep_model::volume_copy::Stamp;
+
+use crate::runtime::volume::Volumes;
 
 /// The last publication that has set edits aside, by the name of the bind.
 #[derive(Debug, Default)]
-pub(in crate::host::runtime::volume) struct ReplacedEdits(Mutex<BTreeMap<String, Publication>>);
+pub(in crate::runtime::volume) struct ReplacedEdits(Mutex<BTreeMap<String, Publication>>);
 
 #[derive(Debug)]
 struct Publication {
@@ -51,7 +52,7 @@ impl Volumes {
     }
 
     /// The edits that the publication of this node's current copy has set aside.
-    pub(in crate::host::runtime) fn replaced_edits(&self, name: &str) -> Vec<ReplacedEdit> {
+    pub(in crate::runtime) fn replaced_edits(&self, name: &str) -> Vec<ReplacedEdit> {
         let stamp_id = self.index.stamp(name).map(|stamp| stamp.id);
         match self.replaced_edits.0.lock().get(name) {
             Some(publication) if Some(publication.stamp_id) == stamp_id => {

@@ -5,19 +5,20 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_base::id::TaskId;
+use skep_model::host_path::may_hold_data;
+use skep_model::service::Mount;
+use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use skep_model::volume_copy::{Mismatch, Stamp};
+use skep_os::disk::state_file;
+
 use super::{local_inode, locate};
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::host::disk::state_file;
-use crate::host::runtime::error::RuntimeError;
-use crate::host::runtime::volume::claims::{StoredStamp, new_stamp};
-use crate::host::runtime::volume::{Volumes, failed};
-use crate::host::runtime::{data_status, fs_timeout};
-use crate::model::encoding::wire::Kind;
-use crate::model::host_path::may_hold_data;
-use crate::model::service::Mount;
-use crate::model::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
-use crate::model::volume_copy::{Mismatch, Stamp};
+use crate::runtime::error::RuntimeError;
+use crate::runtime::volume::claims::{StoredStamp, new_stamp};
+use crate::runtime::volume::{Volumes, failed};
+use crate::runtime::{data_status, fs_timeout};
 
 const FILE: &str = "node/bind-stamps";
 const VERSION: u16 = 1;
@@ -29,7 +30,7 @@ type Stamps = BTreeMap<String, (StoredStamp, u64)>;
 impl Volumes {
     /// Fails unless a task may use its bind sources now. Those that its service claims must be the
     /// claimed copies. Those that another service claims only have to exist.
-    pub(crate) fn check_binds(
+    pub fn check_binds(
         &self,
         task: TaskId,
         mounts: &[Mount],
@@ -64,7 +65,7 @@ impl Volumes {
 
     /// Gives a stamp to those of these paths that exist, and stores the generations that their
     /// claims issue. Writes nothing if the stamps are current.
-    pub(in crate::host::runtime) fn stamp_binds(&self, names: &[String]) {
+    pub(in crate::runtime) fn stamp_binds(&self, names: &[String]) {
         for name in names {
             let Ok((_, Some(status))) = locate(name) else { continue };
             let found = fs_timeout::access(name, |path| data_status::inspect(path, false));
@@ -86,7 +87,7 @@ impl Volumes {
     }
 
     /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
-    pub(in crate::host::runtime::volume) fn refresh_bind_stamps(&self) {
+    pub(in crate::runtime::volume) fn refresh_bind_stamps(&self) {
         let claimed = Vec::from_iter(self.current_claims().into_keys().filter(|it| is_bind(it)));
         self.stamp_binds(&claimed);
         self.record_standby_baselines(&claimed);
@@ -103,7 +104,7 @@ impl Volumes {
     }
 
     /// Stores a stamp with the path's inode number, or drops the stamp.
-    pub(in crate::host::runtime::volume) fn set_bind_stamp(
+    pub(in crate::runtime::volume) fn set_bind_stamp(
         &self,
         name: &str,
         new: Option<(Stamp, u64)>,
@@ -117,7 +118,7 @@ impl Volumes {
         })
     }
 
-    pub(in crate::host::runtime::volume) fn reindex_binds(&self) {
+    pub(in crate::runtime::volume) fn reindex_binds(&self) {
         log_err_chain!(
             error,
             self.edit_bind_stamps(&|_| {}),
@@ -155,8 +156,9 @@ impl Volumes {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::encoding::wire;
+
     use super::*;
-    use crate::model::encoding::wire;
 
     #[test]
     fn the_file_format_is_stable() {

@@ -11,20 +11,21 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_model::local_data::contains;
+use skep_model::volume::argument;
+
 use super::publish::set_aside;
 use super::{Obstacle, local_inode, locate};
-use crate::host::runtime::error::RuntimeError;
-use crate::host::runtime::volume::{Tasks, Volumes};
-use crate::host::runtime::{data_status, fs_timeout};
-use crate::model::local_data::contains;
-use crate::model::volume::argument;
+use crate::runtime::error::RuntimeError;
+use crate::runtime::volume::{Tasks, Volumes};
+use crate::runtime::{data_status, fs_timeout};
 
 /// The file with which the user marks a directory as an outdated copy.
 const MARKER: &str = "OUTDATED-COPY";
 
 impl Volumes {
     /// Sets the superseded copies aside. Returns a warning for each one that stays.
-    pub(in crate::host::runtime) fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
+    pub(in crate::runtime) fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
         let mut warnings = Vec::new();
         // A directory sorts before the paths inside it, which it takes along.
         for name in self.index.binds().iter().map(|it| &it.name) {
@@ -69,7 +70,7 @@ impl Volumes {
     }
 
     /// The inode number of the live copy, if this node still has the superseded one.
-    pub(in crate::host::runtime::volume) fn superseded_by(&self, name: &str) -> Option<u64> {
+    pub(in crate::runtime::volume) fn superseded_by(&self, name: &str) -> Option<u64> {
         let stamp = self.index.stamp(name)?;
         self.claim(name).filter(|it| it.stamp.id == stamp.id)?.superseded_by
     }
@@ -87,7 +88,7 @@ impl Volumes {
 
     /// The path of a superseded copy, unless it is empty or shared with the new node. Fails if the
     /// path has to keep its name.
-    pub(in crate::host::runtime::volume) fn outdated_path(
+    pub(in crate::runtime::volume) fn outdated_path(
         &self,
         name: &str,
         tasks: &dyn Tasks,

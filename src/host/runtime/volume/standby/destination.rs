@@ -11,21 +11,22 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::archive::metadata::{self, Fidelity};
-use crate::base::collections::{BTreeMap, BTreeSet};
-use crate::base::sync::Mutex;
-use crate::base::units::human_size_3;
-use crate::host::os::mount_table;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::fs_timeout;
-use crate::host::runtime::volume::bind::publish::{create_staging, staging_name};
-use crate::host::runtime::volume::bind::{Obstacle, locate};
-use crate::host::runtime::volume::{Volumes, remove_tree};
-use crate::host::transfer::PassError;
-use crate::host::transfer::replica::Replica;
-use crate::host::transfer::rounds::Tree;
-use crate::model::standby::NodeRequest;
-use crate::model::volume::{describe, is_bind};
+use skep_archive::metadata::{self, Fidelity};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::sync::Mutex;
+use skep_base::units::human_size_3;
+use skep_model::standby::NodeRequest;
+use skep_model::volume::{describe, is_bind};
+use skep_os::mount_table;
+use skep_transfer::PassError;
+use skep_transfer::replica::Replica;
+use skep_transfer::rounds::Tree;
+
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::fs_timeout;
+use crate::runtime::volume::bind::publish::{create_staging, staging_name};
+use crate::runtime::volume::bind::{Obstacle, locate};
+use crate::runtime::volume::{Volumes, remove_tree};
 
 /// The file system types that store all metadata, and so need no probe.
 const NATIVE_TYPES: [&str; 9] =

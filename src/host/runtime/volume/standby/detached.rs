@@ -1,18 +1,19 @@
 //! The copies that this node received before it left a swarm. No leader knows them, so the user
 //! promotes or deletes them here.
 
+use skep_base::id::NodeId;
+use skep_model::engine::standby::DetachedCopy;
+use skep_model::standby::{NodeAction, NodeRequest};
+use skep_model::volume::describe;
+use skep_transfer::PassError;
+use skep_transfer::replica::Replica;
+
 use super::turn_name;
-use crate::base::id::NodeId;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::volume::Volumes;
-use crate::host::transfer::PassError;
-use crate::host::transfer::replica::Replica;
-use crate::model::engine::standby::DetachedCopy;
-use crate::model::standby::{NodeAction, NodeRequest};
-use crate::model::volume::describe;
+use crate::runtime::Runtime;
+use crate::runtime::volume::Volumes;
 
 impl Volumes {
-    pub(crate) fn detached_copies(&self) -> Vec<DetachedCopy> {
+    pub fn detached_copies(&self) -> Vec<DetachedCopy> {
         let describe = |Replica { state, .. }| {
             let time = state.points.last()?.time.to_string();
             Some(DetachedCopy {
@@ -25,7 +26,7 @@ impl Volumes {
     }
 
     /// The IDs that this node had when it received those copies.
-    pub(crate) fn former_ids(&self) -> Vec<NodeId> {
+    pub fn former_ids(&self) -> Vec<NodeId> {
         self.detached_replicas().filter_map(|it| it.state.node).collect()
     }
 
@@ -39,7 +40,7 @@ impl Volumes {
 impl Runtime {
     /// Deletes a detached copy for [`NodeAction::Discard`]. Otherwise publishes it, with
     /// [`NodeAction::AcceptDamage`] even if it is damaged.
-    pub(crate) fn change_detached(&self, name: &str, action: NodeAction) -> Result<(), PassError> {
+    pub fn change_detached(&self, name: &str, action: NodeAction) -> Result<(), PassError> {
         let subject = turn_name(&self.volumes.replica_dir(name));
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
         let found = self.volumes.detached_replicas().find(|it| it.state.name == name);

@@ -22,26 +22,27 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeMap;
+use skep_base::error_chain;
+use skep_base::id::NodeId;
+use skep_base::sync::Mutex;
+use skep_base::time::Span;
+use skep_base::units::bytes_size;
+use skep_model::restore_point::Reason;
+use skep_model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
+use skep_model::volume::{argument, describe, is_bind};
+use skep_transfer::replica::{Member, Members, Memory, Reception, Replica};
+use skep_transfer::rounds::counters::Counters;
+use skep_transfer::rounds::exchange::{self, RoundMessage};
+use skep_transfer::rounds::hint::Hints;
+use skep_transfer::rounds::{Index, Source, Tree, Wear, comparison};
+use skep_transfer::{Channel, Compressor, Message, PassError, Usage, with_features};
+
 use super::bind::locate;
 use super::{Volumes, check_name, remove_tree};
-use crate::base::collections::BTreeMap;
-use crate::base::error_chain;
-use crate::base::id::NodeId;
-use crate::base::sync::Mutex;
-use crate::base::time::Span;
-use crate::base::units::bytes_size;
-use crate::host::images::Limits;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::transfer::replica::{Member, Members, Memory, Reception, Replica};
-use crate::host::transfer::rounds::counters::Counters;
-use crate::host::transfer::rounds::exchange::{self, RoundMessage};
-use crate::host::transfer::rounds::hint::Hints;
-use crate::host::transfer::rounds::{Index, Source, Tree, Wear, comparison};
-use crate::host::transfer::{Channel, Compressor, Message, PassError, Usage, with_features};
-use crate::model::restore_point::Reason;
-use crate::model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
-use crate::model::volume::{argument, describe, is_bind};
+use crate::images::Limits;
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
 
 const STANDBY_DIR: &str = "_standby";
 const COUNTERS_FILE: &str = "_round-counters";
@@ -77,7 +78,7 @@ struct Sent {
 
 impl Runtime {
     /// Serves one request of the leader.
-    pub(in crate::host::runtime) fn serve_standby(
+    pub(in crate::runtime) fn serve_standby(
         &self,
         request: &NodeRequest,
         socket: &UnixStream,
@@ -229,21 +230,21 @@ impl Volumes {
     }
 
     /// Frees the indexes of data that has no standby, or is no longer claimed on this node.
-    pub(crate) fn drop_indexes(&self, has_standby: &dyn Fn(&String) -> bool) {
+    pub fn drop_indexes(&self, has_standby: &dyn Fn(&String) -> bool) {
         self.standbys.sent.lock().retain(|_, it| {
             it.data.iter().any(has_standby) && it.compared.elapsed() < INDEX_AGE_MAX
         });
     }
 
     /// The data that services use on this node, and that has a standby.
-    pub(crate) fn data_with_standby(&self) -> Vec<String> {
+    pub fn data_with_standby(&self) -> Vec<String> {
         let mut claims = self.current_claims();
         claims.retain(|_, it| it.has_standby && it.superseded_by.is_none());
         claims.into_keys().collect()
     }
 
     /// Makes each later round report that it has the last writes before the host's shutdown.
-    pub(crate) fn mark_writers_stopped(&self) {
+    pub fn mark_writers_stopped(&self) {
         self.standbys.has_stopped_writers.store(true, Ordering::SeqCst);
     }
 
@@ -287,7 +288,7 @@ impl Volumes {
     }
 
     /// The complete and the promoted copies that this node has received under this ID.
-    pub(crate) fn standby_copies(&self, node: NodeId) -> Vec<ReportedCopy> {
+    pub fn standby_copies(&self, node: NodeId) -> Vec<ReportedCopy> {
         self.replicas()
             .filter(|it| it.state.node == Some(node))
             .filter_map(Replica::into_report)
@@ -295,7 +296,7 @@ impl Volumes {
     }
 
     /// The bytes that this node can spare for standby copies.
-    pub(in crate::host::runtime) fn standby_space(&self) -> Result<u64, RuntimeError> {
+    pub(in crate::runtime) fn standby_space(&self) -> Result<u64, RuntimeError> {
         let directory = Some(self.root.join(STANDBY_DIR)).filter(|it| it.exists());
         let disk = rustix::fs::statvfs(directory.as_ref().unwrap_or(&self.root));
         let disk = disk.map_err(std::io::Error::from).context("measure", &self.root)?;
@@ -398,7 +399,7 @@ impl Volumes {
     }
 
     /// Where tasks find a volume or bind source on this node.
-    pub(in crate::host::runtime) fn location(&self, name: &str) -> PathBuf {
+    pub(in crate::runtime) fn location(&self, name: &str) -> PathBuf {
         if is_bind(name) { name.into() } else { self.data_dir(name) }
     }
 

@@ -7,22 +7,23 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::TaskId;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::pause::Mounts;
-use crate::host::runtime::volume::bind::publish::{create_staging, staging_name, unused_name};
-use crate::host::runtime::volume::bind::{Obstacle, locate};
-use crate::host::runtime::volume::claims::new_stamp;
-use crate::host::runtime::volume::transfer::sync_dir;
-use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
-use crate::host::transfer::replica::Replica;
-use crate::host::transfer::rounds::{self, Applier, Tree, links};
-use crate::host::transfer::{PassError, Space};
-use crate::model::standby::{NodeAction, NodeRequest};
-use crate::model::volume::{describe, is_bind};
-use crate::model::volume_copy::Stamp;
+use skep_base::collections::BTreeMap;
+use skep_base::id::TaskId;
+use skep_model::standby::{NodeAction, NodeRequest};
+use skep_model::volume::{describe, is_bind};
+use skep_model::volume_copy::Stamp;
+use skep_transfer::replica::Replica;
+use skep_transfer::rounds::{self, Applier, Tree, links};
+use skep_transfer::{PassError, Space};
+
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::pause::Mounts;
+use crate::runtime::volume::bind::publish::{create_staging, staging_name, unused_name};
+use crate::runtime::volume::bind::{Obstacle, locate};
+use crate::runtime::volume::claims::new_stamp;
+use crate::runtime::volume::transfer::sync_dir;
+use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
 
 impl Runtime {
     /// Fails unless this node can publish a complete round of the standby.

@@ -8,24 +8,25 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
+use skep_base::time::Wall;
+use skep_model::restore_point::{Point, Reason};
+use skep_model::standby::NodeRequest;
+use skep_model::volume::{describe, is_bind};
+use skep_os::clock;
+use skep_transfer::replica::Replica;
+use skep_transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
+use skep_transfer::rounds::{self, Applier, Discard, RootFilter, Sink, Tree, links};
+use skep_transfer::{Channel, Message, PassError, Space};
+
 use super::{reserve, turn_name};
-use crate::base::time::Wall;
-use crate::host::os::clock;
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::bind::locate;
-use crate::host::runtime::volume::bind::publish::create_user_dir;
-use crate::host::runtime::volume::claims::new_stamp;
-use crate::host::runtime::volume::transfer::sync_dir;
-use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, remove_tree};
-use crate::host::transfer::replica::Replica;
-use crate::host::transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
-use crate::host::transfer::rounds::{self, Applier, Discard, RootFilter, Sink, Tree, links};
-use crate::host::transfer::{Channel, Message, PassError, Space};
-use crate::model::restore_point::{Point, Reason};
-use crate::model::standby::NodeRequest;
-use crate::model::volume::{describe, is_bind};
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::bind::locate;
+use crate::runtime::volume::bind::publish::create_user_dir;
+use crate::runtime::volume::claims::new_stamp;
+use crate::runtime::volume::transfer::sync_dir;
+use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, remove_tree};
 
 const RESTORES_DIR: &str = "_restores";
 
@@ -157,19 +158,19 @@ impl Volumes {
     }
 
     /// The restore points that this node has of a volume or bind source, oldest first.
-    pub(crate) fn restore_points(&self, name: &str) -> Vec<Point> {
+    pub fn restore_points(&self, name: &str) -> Vec<Point> {
         let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
         points.retain(|point| point.data.iter().any(|member| member == name));
         points
     }
 
     /// When the holder of `name` shut down, if this node's copy has all its writes up to then.
-    pub(crate) fn holder_shutdown(&self, name: &str) -> Option<Wall> {
+    pub fn holder_shutdown(&self, name: &str) -> Option<Wall> {
         self.find_replica(name)?.holder_shutdown()
     }
 
     /// Creates the volume `new` from a restore point of `name`. Needs no manager.
-    pub(crate) fn restore_into(
+    pub fn restore_into(
         &self,
         name: &str,
         number: u64,
@@ -296,8 +297,9 @@ fn create_missing(
 
 #[cfg(test)]
 mod tests {
+    use skep_model::standby::NodeAction;
+
     use super::*;
-    use crate::model::standby::NodeAction;
 
     #[test]
     fn a_late_request_neither_applies_nor_copies_a_later_restore() {

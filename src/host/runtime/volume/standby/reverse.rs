@@ -12,17 +12,18 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use skep_model::standby::NodeRequest;
+use skep_model::volume::{describe, is_bind};
+use skep_transfer::replica::{Replica, State};
+use skep_transfer::rounds::{self, Applier, Index, Tree};
+use skep_transfer::{Channel, PassError, Space};
+
 use super::{reserve, turn_name};
-use crate::host::runtime::Runtime;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::volume::bind::locate;
-use crate::host::runtime::volume::bind::publish::{create_staging, rename, staging_name};
-use crate::host::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree, to_wall};
-use crate::host::transfer::replica::{Replica, State};
-use crate::host::transfer::rounds::{self, Applier, Index, Tree};
-use crate::host::transfer::{Channel, PassError, Space};
-use crate::model::standby::NodeRequest;
-use crate::model::volume::{describe, is_bind};
+use crate::runtime::Runtime;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::volume::bind::locate;
+use crate::runtime::volume::bind::publish::{create_staging, rename, staging_name};
+use crate::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree, to_wall};
 
 /// The leader marks a bind source as superseded once the new holder has reported its copy. Without
 /// the mark after this many polls, the path is copied and stays.

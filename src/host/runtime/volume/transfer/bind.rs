@@ -6,16 +6,17 @@
 
 use std::path::PathBuf;
 
+use skep_model::volume_copy::Stamp;
+use skep_transfer::PassError;
+
 use super::rounds::Memory;
 use super::state::Phase;
 use super::{Session, refusal};
-use crate::host::runtime::data_status;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::volume::DATA_DIR;
-use crate::host::runtime::volume::bind::locate;
-use crate::host::runtime::volume::bind::publish::{Previous, rename, set_aside, staging_name};
-use crate::host::transfer::PassError;
-use crate::model::volume_copy::Stamp;
+use crate::runtime::data_status;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::volume::DATA_DIR;
+use crate::runtime::volume::bind::locate;
+use crate::runtime::volume::bind::publish::{Previous, rename, set_aside, staging_name};
 
 /// The directory with the staging copy and the scratch space.
 pub(super) fn staging(name: &str) -> Result<PathBuf, RuntimeError> {

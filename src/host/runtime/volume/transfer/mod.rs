@@ -28,25 +28,26 @@ use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 
+use skep_archive::open_child_on_same_mount;
+use skep_base::collections::BTreeMap;
+use skep_base::id::{ClusterId, TaskId};
+use skep_model::standby::{FailureKind, NodeRequest};
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::Stamp;
+use skep_os::disk;
+use skep_transfer::{Channel, Message, Operation, PassError, Request};
+
 use self::rounds::Memory;
 use self::state::{Phase, State};
 pub(super) use self::state::{Transfers, sync_dir};
 use super::{DATA_DIR, Volumes, check_name};
-use crate::archive::open_child_on_same_mount;
-use crate::base::collections::BTreeMap;
-use crate::base::id::{ClusterId, TaskId};
-use crate::host::disk;
-use crate::host::runtime::error::RuntimeError;
-use crate::host::transfer::{Channel, Message, Operation, PassError, Request};
-use crate::model::standby::{FailureKind, NodeRequest};
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::Stamp;
+use crate::runtime::error::RuntimeError;
 
 /// The directory in `volumes` with the states and staging copies.
 pub(super) const TRANSFERS_DIR: &str = "_transfers";
 
 /// What a transfer needs to know about this node's tasks.
-pub(in crate::host::runtime) trait Tasks {
+pub(in crate::runtime) trait Tasks {
     fn all(&self) -> Result<Vec<TaskId>, RuntimeError>;
 
     /// A task whose container mounts this bind source or a path inside it, even read-only.
@@ -77,7 +78,7 @@ struct Session<'a> {
 
 impl Volumes {
     /// Serves one request of a manager. Returns that of a move if it succeeded.
-    pub(in crate::host::runtime) fn serve_transfer(
+    pub(in crate::runtime) fn serve_transfer(
         &self,
         socket: &UnixStream,
         cluster: ClusterId,
@@ -121,7 +122,7 @@ impl Volumes {
 
     /// The IDs of the copies that moves have published here or may still publish, by volume or bind
     /// source.
-    pub(crate) fn moved_copies(&self) -> BTreeMap<String, u64> {
+    pub fn moved_copies(&self) -> BTreeMap<String, u64> {
         let states = self.transfers.lock().states.clone();
         let moved_copy = |(name, state): (String, State)| {
             let id = Stamp::of_move(state.id, &name).id;
@@ -144,10 +145,7 @@ impl Volumes {
     }
 
     /// Fails if a move is working on the volume right now.
-    pub(in crate::host::runtime) fn check_not_moving(
-        &self,
-        name: &str,
-    ) -> Result<(), RuntimeError> {
+    pub(in crate::runtime) fn check_not_moving(&self, name: &str) -> Result<(), RuntimeError> {
         if self.transfers.lock().requests.contains_key(name) {
             return Err(RuntimeError::VolumeInUse(format!("{name}: volume is in use by a move")));
         }
@@ -155,7 +153,7 @@ impl Volumes {
     }
 
     /// Fails if this node's copy is frozen, because the move may still fall back to it.
-    pub(crate) fn check_not_frozen(&self, name: &str) -> Result<(), RuntimeError> {
+    pub fn check_not_frozen(&self, name: &str) -> Result<(), RuntimeError> {
         let table = self.transfers.lock();
         let state = table.states.get(name).filter(|state| !state.is_abandoned());
         if state.is_some_and(|state| matches!(state.phase, Phase::Frozen { .. })) {
@@ -168,7 +166,7 @@ impl Volumes {
     }
 
     /// Fails if a move forbids that `task` uses one of these volumes now.
-    pub(in crate::host::runtime) fn check_transfers(
+    pub(in crate::runtime) fn check_transfers(
         &self,
         task: TaskId,
         names: &[String],

@@ -7,11 +7,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skep_transfer::rounds::exchange::{self, RoundMessage};
+use skep_transfer::rounds::{Applier, Index, Source, Tree, links};
+use skep_transfer::{Channel, Message, PassError, Space, Usage};
+
 use super::{Session, refusal};
-use crate::host::runtime::volume::bind::publish::Previous;
-use crate::host::transfer::rounds::exchange::{self, RoundMessage};
-use crate::host::transfer::rounds::{Applier, Index, Source, Tree, links};
-use crate::host::transfer::{Channel, Message, PassError, Space, Usage};
+use crate::runtime::volume::bind::publish::Previous;
 
 /// What a node remembers between the requests of a move.
 #[derive(Debug)]

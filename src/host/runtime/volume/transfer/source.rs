@@ -2,14 +2,15 @@
 //!
 //! From the final copy until the move ends, `volume rm` refuses the volume without `--force`.
 
+use skep_model::volume::is_bind;
+use skep_transfer::rounds::Index;
+use skep_transfer::{Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
+
 use super::rounds::Memory;
 use super::state::{Phase, sync_dir};
 use super::{Session, refusal};
-use crate::host::runtime::volume::archive::VolumeContent;
-use crate::host::runtime::volume::{VolumeMetadata, fill, has_options, remove_tree};
-use crate::host::transfer::rounds::Index;
-use crate::host::transfer::{self, Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
-use crate::model::volume::is_bind;
+use crate::runtime::volume::archive::VolumeContent;
+use crate::runtime::volume::{VolumeMetadata, fill, has_options, remove_tree};
 
 impl Session<'_> {
     fn open_source(&self) -> Result<(VolumeContent, VolumeMetadata), PassError> {
@@ -56,7 +57,7 @@ impl Session<'_> {
             if has_rounds && channel.data() == WITH_ROUNDS {
                 self.send_rounds(&tree, index, usage, channel)?;
             } else {
-                transfer::send(&root, channel)?;
+                skep_transfer::send(&root, channel)?;
             }
             // No task may start before the target has verified its copy.
             response = channel.receive()?;

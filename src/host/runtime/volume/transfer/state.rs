@@ -7,19 +7,19 @@ use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_base::id::{ClusterId, TaskId};
+use skep_base::sync::Mutex;
+use skep_model::volume::is_bind;
+use skep_os::disk::state_file;
+use skep_os::disk::{Disk as _, HostDisk};
+use skep_transfer::rounds::Tree;
+use skep_transfer::{PassError, Request};
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{ClusterId, TaskId};
-use crate::base::sync::Mutex;
-use crate::host::disk::state_file;
-use crate::host::disk::{Disk as _, HostDisk};
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::{failed, to_wall};
-use crate::host::transfer::rounds::Tree;
-use crate::host::transfer::{PassError, Request};
-use crate::model::encoding::wire::Kind;
-use crate::model::volume::is_bind;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::{failed, to_wall};
 
 const STATE_FILE: &str = "state";
 const PATH_FILE: &str = "path";
@@ -91,7 +91,7 @@ impl State {
 
 /// The transfers of one data root.
 #[derive(Debug)]
-pub(in crate::host::runtime::volume) struct Transfers {
+pub(in crate::runtime::volume) struct Transfers {
     root: PathBuf,
     table: Mutex<Table>,
     request_ended: Condvar,
@@ -122,7 +122,7 @@ impl Drop for Turn<'_> {
 
 impl Transfers {
     /// Loads the states below `root`, which need not exist.
-    pub(in crate::host::runtime::volume) fn open(root: PathBuf) -> Self {
+    pub(in crate::runtime::volume) fn open(root: PathBuf) -> Self {
         let mut table = Table::default();
         for entry in std::fs::read_dir(&root).into_iter().flatten().flatten() {
             let name = std::fs::read_to_string(entry.path().join(PATH_FILE))
@@ -137,7 +137,7 @@ impl Transfers {
     }
 
     /// Whether a move may still remove or replace the volume without reading it again.
-    pub(in crate::host::runtime::volume) fn is_moving(&self, volume: &str) -> bool {
+    pub(in crate::runtime::volume) fn is_moving(&self, volume: &str) -> bool {
         let table = self.lock();
         let state = table.states.get(volume).filter(|state| !state.is_abandoned());
         let is_final =
@@ -146,7 +146,7 @@ impl Transfers {
     }
 
     /// The bind sources that have had a move, and are or contain this path.
-    pub(in crate::host::runtime::volume) fn binds_around(&self, path: &str) -> Vec<String> {
+    pub(in crate::runtime::volume) fn binds_around(&self, path: &str) -> Vec<String> {
         self.lock().states.keys().filter(|it| Path::new(path).starts_with(it)).cloned().collect()
     }
 

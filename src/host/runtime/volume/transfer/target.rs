@@ -11,18 +11,19 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
+use skep_model::volume::is_bind;
+use skep_model::volume_copy::Stamp;
+use skep_transfer::{Channel, Message, PassError, Space, WITH_ROUNDS};
+
 use super::rounds::Memory;
 use super::state::{Phase, State, Table, Transfers, sync_dir};
 use super::{Session, bind, refusal};
-use crate::host::images::Limits;
-use crate::host::runtime::error::{IoContext, RuntimeError};
-use crate::host::runtime::overlay::create_dir;
-use crate::host::runtime::volume::bind::Obstacle;
-use crate::host::runtime::volume::bind::publish::create_staging;
-use crate::host::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
-use crate::host::transfer::{self, Channel, Message, PassError, Space, WITH_ROUNDS};
-use crate::model::volume::is_bind;
-use crate::model::volume_copy::Stamp;
+use crate::images::Limits;
+use crate::runtime::error::{IoContext, RuntimeError};
+use crate::runtime::overlay::create_dir;
+use crate::runtime::volume::bind::Obstacle;
+use crate::runtime::volume::bind::publish::create_staging;
+use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
 
 const STAGING_DIR: &str = "volume";
 const SCRATCH_DIR: &str = "links";
@@ -76,7 +77,7 @@ impl Session<'_> {
             self.receive_rounds(&self.tree(data), token, space, is_final, channel)?;
         } else {
             channel.send(&Message::Accept)?;
-            transfer::receive(&root, &scratch, space, is_final, channel)?;
+            skep_transfer::receive(&root, &scratch, space, is_final, channel)?;
         }
         if !is_final {
             return Ok(());
@@ -143,7 +144,7 @@ impl Session<'_> {
 
 impl Volumes {
     /// Completes the state changes that a crash has interrupted.
-    pub(in crate::host::runtime::volume) fn recover_transfers(&self) {
+    pub(in crate::runtime::volume) fn recover_transfers(&self) {
         let mut table = self.transfers.lock();
         for (name, state) in table.states.clone() {
             let is_staged = self.transfers.staging(&name).exists();
@@ -161,7 +162,7 @@ impl Volumes {
     ///
     /// # Errors
     /// If the copy cannot be deleted.
-    pub(crate) fn remove_staging_copy(&self, name: &str) -> Result<(), RuntimeError> {
+    pub fn remove_staging_copy(&self, name: &str) -> Result<(), RuntimeError> {
         let table = self.transfers.lock();
         let aborted = table.states.get(name).map(|state| state.with(Phase::Aborted));
         match aborted {

@@ -2,29 +2,31 @@
 
 use std::sync::Arc;
 
-use crate::base::collections::BTreeMap;
-use crate::base::id::{NodeId, TaskId};
-use crate::base::time::Wall;
-use crate::logic::data::deploy::{Planner, Statuses};
-use crate::logic::data::{Catalog, sample_task};
-use crate::logic::fixture;
-use crate::logic::manager::io::View;
-use crate::model::cluster::{Cluster, FEATURE_LEVEL};
-use crate::model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use crate::model::engine::deploy::{DeployContext, DeployPlan, MountContext};
-use crate::model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
-use crate::model::local_data::{
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::id::{NodeId, TaskId};
+use skep_base::time::Wall;
+use skep_model::cluster::Cluster;
+use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
+use skep_model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
+use skep_model::local_data::{
     DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE, LABEL_PREFERRED_NODE,
 };
-use crate::model::network::HOST;
-use crate::model::node::{Availability, Node, NodeState};
-use crate::model::service::{
+use skep_model::network::HOST;
+use skep_model::node::{Availability, Node, NodeState};
+use skep_model::service::{
     Device, Mode, Mount, MountKind, NetworkAttachment, Service, ServiceSpec,
 };
-use crate::model::status::Hold;
-use crate::model::task::{Task, TaskState};
-use crate::model::volume::{NodeVolume, is_bind};
-use crate::model::volume_copy::Stamp;
+use skep_model::status::Hold;
+use skep_model::task::{Task, TaskState};
+use skep_model::volume::{NodeVolume, is_bind};
+use skep_model::volume_copy::Stamp;
+
+use crate::data::deploy::{Planner, Statuses};
+use crate::data::{Catalog, sample_task};
+use crate::fixture;
+use crate::manager::io::View;
 
 /// The last two were removed, and `old-n3` had the name `n3`.
 const NODES: [&str; 5] = ["here", "n2", "n3", "gone", "old-n3"];

@@ -1,7 +1,8 @@
 //! Labels, claims, pins, refusals and warnings for small stacks on the nodes `here`, `n2` and `n3`.
 
+use skep_model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
+
 use self::fixture::{Outcome, deploy, node_name};
-use crate::model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
 
 mod fixture;
 mod lost_binds;

@@ -4,12 +4,13 @@
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::Path;
 
+use skep_base::id::NodeId;
+use skep_model::service::{Mount, MountKind};
+use skep_model::volume_copy::{ClaimedCopy, Claims, Stamp};
+
 use super::*;
-use crate::base::id::NodeId;
-use crate::host::runtime::data_version;
-use crate::host::runtime::volume::archive::ImportMode;
-use crate::model::service::{Mount, MountKind};
-use crate::model::volume_copy::{ClaimedCopy, Claims, Stamp};
+use crate::runtime::data_version;
+use crate::runtime::volume::archive::ImportMode;
 
 /// Two nodes, of which the first has `file` on its disk.
 fn pair(test: &str, file: &str) -> [Node; 2] {
@@ -249,7 +250,7 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
             source.put(file, text);
             let root = fs::File::open(source.disk("data")).unwrap();
             let (mut backup, mut bytes) = (
-                crate::archive::Backup::new(root, entry.as_bytes(), Vec::new()).unwrap(),
+                skep_archive::Backup::new(root, entry.as_bytes(), Vec::new()).unwrap(),
                 Vec::new(),
             );
             std::io::copy(&mut backup, &mut bytes).unwrap();

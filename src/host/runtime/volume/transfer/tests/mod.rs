@@ -6,16 +6,17 @@ use std::fs;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use skep_base::encoding::wire::{self, Kind};
+use skep_base::id::{ClusterId, TaskId};
+use skep_model::service::Labels;
+use skep_model::volume::is_bind;
+use skep_os::tree::remove_tree;
+use skep_transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
+
 use super::Tasks;
 use super::state::{Phase, State};
-use crate::base::id::{ClusterId, TaskId};
-use crate::host::os::tree::remove_tree;
-use crate::host::runtime::error::RuntimeError;
-use crate::host::runtime::volume::Volumes;
-use crate::host::transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
-use crate::model::encoding::wire::{self, Kind};
-use crate::model::service::Labels;
-use crate::model::volume::is_bind;
+use crate::runtime::error::RuntimeError;
+use crate::runtime::volume::Volumes;
 
 const CLUSTER: ClusterId = ClusterId::new(1);
 const OLD_TASK: TaskId = TaskId::new(1);
@@ -304,7 +305,7 @@ fn the_state_has_golden_bytes() {
 fn a_target_reports_the_moved_copy_from_its_final_pass_until_its_removal() {
     let [source, mut target] = Node::pair("report");
     let reported = |node: &Node| Vec::from_iter(node.volumes.moved_copies());
-    let expected = [("db".to_owned(), crate::model::volume_copy::Stamp::of_move(5, "db").id)];
+    let expected = [("db".to_owned(), skep_model::volume_copy::Stamp::of_move(5, "db").id)];
     copy(&source, &target, 5, false).unwrap();
     assert_eq!(reported(&target), []);
     copy(&source, &target, 5, true).unwrap();

@@ -6,7 +6,14 @@
 //! libraries. This module puts linker scripts with their names first on the search path, and each
 //! one redirects to the static archives.
 
-use std::path::Path;
+#![expect(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::print_stdout,
+    reason = "a build script uses the environment, files and stdout to communicate with cargo"
+)]
+
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
@@ -17,7 +24,10 @@ const SHARED: [&str; 7] = ["gcc_s", "util", "rt", "pthread", "m", "dl", "c"];
 const LINKER_SCRIPT: &str = "GROUP ( -l:libutil.a -l:librt.a -l:libpthread.a -l:libm.a -l:libdl.a \
                              -l:libc.a -l:libgcc_eh.a -l:libgcc.a )\n";
 
-pub(crate) fn configure(out: &Path) -> io::Result<()> {
+fn main() -> io::Result<()> {
+    // cargo does not know that `cross/linker.sh` reads this list.
+    println!("cargo::rerun-if-changed=cross/startup-functions.txt");
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     let var = |name| env::var(name).unwrap_or_default();
     let is_static = var("CARGO_CFG_TARGET_FEATURE").split(',').any(|name| name == "crt-static");
     if is_static || var("CARGO_CFG_TARGET_ENV") != "gnu" {
