@@ -3,8 +3,7 @@
 #![expect(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    clippy::print_stdout,
-    reason = "a build script uses the environment, files and stdout to communicate with cargo"
+    reason = "a build script reads its environment and files"
 )]
 
 use std::fs::{self, File};

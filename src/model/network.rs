@@ -133,6 +133,7 @@ pub const WIDE_PREFIX_MAX: u8 = 12;
 impl Subnet {
     /// Number of addresses in the block, network and broadcast address included.
     #[must_use]
+    #[expect(clippy::len_without_is_empty, reason = "a block is never empty")]
     pub const fn len(self) -> u32 {
         1u32 << (32 - self.prefix as u32)
     }

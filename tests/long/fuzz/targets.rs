@@ -247,6 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "reads the stored inputs")]
     fn every_target_accepts_its_stored_inputs() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/fuzz");
         assert_eq!(root.read_dir().unwrap().count(), TARGETS.len());
