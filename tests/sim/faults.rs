@@ -128,9 +128,8 @@ pub(crate) struct PlanConfig {
     pub faults: u64,
 }
 
-/// Generates the fault plan for `seed`.
-pub(crate) fn plan(seed: u64, config: &PlanConfig) -> Vec<(Time, Fault)> {
-    let mut rng = Rng::new(seed ^ 0xfa17_5000);
+/// Generates a fault plan.
+pub(crate) fn plan(rng: &mut Rng, config: &PlanConfig) -> Vec<(Time, Fault)> {
     // Each run enables a random subset of fault kinds, so that some are tested in isolation.
     let kinds = rng.next_u64() | rng.next_u64();
     let mut plan = Vec::new();
@@ -138,7 +137,7 @@ pub(crate) fn plan(seed: u64, config: &PlanConfig) -> Vec<(Time, Fault)> {
         let at = Time(config.from.0 + rng.below(config.to.0 - config.from.0));
         let kind = rng.below(FAULT_KINDS);
         if kinds >> kind & 1 == 1 {
-            plan.push((at, random_fault(&mut rng, kind, config)));
+            plan.push((at, random_fault(rng, kind, config)));
         }
     }
     plan.sort_by_key(|(at, _)| *at);
@@ -206,7 +205,6 @@ fn random_fault(rng: &mut Rng, kind: u64, config: &PlanConfig) -> Fault {
         7 => {
             let side = random_host_set(rng, config.hosts);
             let period = log_uniform_span(rng, 50, 2_000);
-            // Avoids another random draw, so that existing seeds keep their plans.
             let partition = match period.0 / 1_000 % 4 {
                 0 => Partition::Ring,
                 1 => Partition::OneWay { mute: side },

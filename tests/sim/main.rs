@@ -2,8 +2,9 @@
 //! time, network, disks, clocks and containers.
 //!
 //! `SEED=n cargo test -p skep-sim NAME` replays one seed, `SEED_START=a SEEDS=n` runs n seeds from
-//! a, and `FAULTS=1,4` keeps only those faults of a seed's plan. The last output line reports the
-//! number of runs, their length and any failures. `tests/it` covers real disks and containers.
+//! a, and `FAULTS=1,4` keeps only those faults of a seed's plan. `COUNTERS=1` also prints how often
+//! each event occurred in a test, one line each. The last output line reports the number of runs,
+//! their length and any failures. `tests/it` covers real disks and containers.
 
 #![allow(
     clippy::unwrap_used,
@@ -24,6 +25,7 @@ mod known_failures;
 mod net;
 mod queue;
 mod raft_alone;
+mod random;
 mod runner;
 mod swarm;
 mod trace;
@@ -49,6 +51,10 @@ const TESTS: &[Test] = &[
     }),
     ("net", || {
         net::partitions_block_the_expected_links();
+        Ok(())
+    }),
+    ("random", || {
+        random::extra_draws_leave_other_streams_unchanged();
         Ok(())
     }),
     ("swarm_determinism", || runner::check_determinism("swarm_determinism", swarm::run)),

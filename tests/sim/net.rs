@@ -118,12 +118,17 @@ impl Net {
         self.quality.delay_min + Span(rng.below(self.quality.jitter.0 + 1))
     }
 
+    /// Draws whether a message is lost.
+    pub(crate) fn is_lost(&self, rng: &mut Rng) -> bool {
+        rng.below(1_000) < self.quality.loss
+    }
+
     /// Returns the delays of the zero, one or two copies of a message that arrive.
     pub(crate) fn deliver(&mut self, rng: &mut Rng, from: usize, to: usize) -> [Option<Span>; 2] {
         if !self.can_reach(from, to) {
             return [None, None];
         }
-        if rng.below(1_000) < self.quality.loss {
+        if self.is_lost(rng) {
             self.lost += 1;
             return [None, None];
         }

@@ -216,14 +216,16 @@ pub(crate) fn run_seeds_with_events(
     let failed: Vec<u64> = failed.iter().map(|(options, _)| options.seed).collect();
     let failed_text =
         if failed.is_empty() { "nothing".to_owned() } else { format!("seeds {failed:?}") };
-    print_line(&format!("{test}: {}; failed: {failed_text}", summary(seeds, &stats)));
-    let missing: Vec<_> = required.iter().filter(|it| !stats.counts.contains_key(**it)).collect();
-    let mut all = TOTALS.lock().unwrap();
-    all.0 += seeds;
-    all.1.span = all.1.span + stats.span;
-    for (name, times) in stats.counts {
-        count(&mut all.1.counts, name, times);
+    print_line(&format!("{test}: {}; failed: {failed_text}", summary(seeds, stats.span)));
+    if std::env::var_os("COUNTERS").is_some() {
+        for (event, times) in &stats.counts {
+            print_line(&format!("  {times:>9} {event}"));
+        }
     }
+    let missing: Vec<_> = required.iter().filter(|it| !stats.counts.contains_key(**it)).collect();
+    let mut totals = TOTALS.lock().unwrap();
+    totals.seeds += seeds;
+    totals.span = totals.span + stats.span;
     if !failed.is_empty() {
         return Err(format!("{} seeds failed", failed.len()));
     }
@@ -232,21 +234,23 @@ pub(crate) fn run_seeds_with_events(
 }
 
 /// Totals over all tests in this process.
-static TOTALS: Mutex<(u64, RunStats)> =
-    Mutex::new((0, RunStats { span: Span::ZERO, counts: Counts::new() }));
+struct Totals {
+    seeds: u64,
+    span: Span,
+}
+
+static TOTALS: Mutex<Totals> = Mutex::new(Totals { seeds: 0, span: Span::ZERO });
 
 /// Prints the final line, with the totals and the failed tests.
 pub(crate) fn print_totals(failed: &[&str]) {
-    let (seeds, stats) = &*TOTALS.lock().unwrap();
+    let totals = TOTALS.lock().unwrap();
     let failed = if failed.is_empty() { "nothing".to_owned() } else { failed.join(", ") };
-    print_line(&format!("all: {}; failed: {failed}", summary(*seeds, stats)));
+    print_line(&format!("all: {}; failed: {failed}", summary(totals.seeds, totals.span)));
 }
 
-fn summary(seeds: u64, stats: &RunStats) -> String {
-    let counts: Vec<String> =
-        stats.counts.iter().map(|(name, times)| format!("{name} {times}")).collect();
-    let hours = stats.span.0 as f64 / 3.6e9;
-    format!("{seeds} seeds, {hours:.1} simulated hours; events: {}", counts.join(", "))
+fn summary(seeds: u64, span: Span) -> String {
+    let hours = span.0 as f64 / 3.6e9;
+    format!("{seeds} seeds, {hours:.1} simulated hours")
 }
 
 /// Shrinks a failure by dropping unneeded faults, and prints how to reproduce it.

@@ -3,13 +3,13 @@
 //! Unlike the operator, this scenario also sends requests to deposed leaders, changes the
 //! membership of an unhealthy cluster, and adds removed members again with their old logs.
 
-use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
 use skep_raft::io::{Input, MemberChange};
 
 use super::{Event, World};
 use crate::faults::count;
 use crate::net::{LAN, LinkQuality, Partition};
+use crate::random::{Random, Stream};
 use crate::runner::{RunOptions, RunStats};
 
 const FAULT_PHASE: Span = Span::from_secs(10);
@@ -30,9 +30,10 @@ pub(crate) const REQUIRED_EVENTS: &[&str] = &[
 
 /// Runs one seed.
 pub(crate) fn run(options: &RunOptions) -> RunStats {
-    let (rng, fsync) = (Rng::new(options.seed), Span::from_millis(10));
+    let random = Random::new(options.seed);
+    let fsync = Span::from_millis(10);
     let members = if options.seed.is_multiple_of(2) { 3 } else { 5 };
-    let mut world = World::with_plan(options.clone(), rng, members, LAN, fsync, Vec::new());
+    let mut world = World::with_plan(options.clone(), random, members, LAN, fsync, Vec::new());
     world.operator_enabled = false;
     world.start(true);
     world.run_until(Time(0) + Span::from_secs(1));
@@ -41,7 +42,8 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     while world.now < end {
         // Faults are densest while a leader has work that they can disturb.
         let has_leader = (0..members).any(|node| world.leads(node));
-        let pause = Span(world.rng.below(if has_leader { 30_000 } else { 300_000 }));
+        let pause =
+            Span(world.random.below(Stream::Churn, if has_leader { 30_000 } else { 300_000 }));
         world.run_until(world.now + pause);
         world.churn();
     }
@@ -63,10 +65,12 @@ impl World {
     }
 
     fn churn(&mut self) {
-        let (node, other) = (self.random_node(), self.random_node());
-        let (peer, span) = (self.nodes[other].id, Span(1 + self.rng.below(600_000)));
+        let node = self.random_node(Stream::Churn);
+        let other = self.random_node(Stream::Churn);
+        let peer = self.nodes[other].id;
+        let span = self.random.delay(Stream::Churn, 600);
         let leaders: Vec<_> = (0..self.nodes.len()).filter(|node| self.leads(*node)).collect();
-        match self.rng.below(16) {
+        match self.random.below(Stream::Churn, 16) {
             0 => self.crash_and_maybe_lose_tail(node, span),
             1 => {
                 self.nodes[node].disk.full = true;
@@ -82,7 +86,7 @@ impl World {
             4 | 5 => self.save_snapshot(node),
             6 => leaders.into_iter().for_each(|leader| self.transfer(leader)),
             7..=9 => {
-                let change = match self.rng.below(8) {
+                let change = match self.random.below(Stream::Churn, 8) {
                     0 => MemberChange::Demote(peer),
                     1 => MemberChange::Remove(peer),
                     2..=4 => MemberChange::Add(peer),
@@ -102,9 +106,12 @@ impl World {
         let raft = self.nodes[node].raft.as_ref();
         let has_peers = raft.is_some_and(|raft| raft.members().voters.len() > 2);
         self.crash(node, true, downtime);
-        if has_peers && self.nodes.iter().all(|it| !it.disk.is_truncated()) && self.rng.one_in(3) {
+        if has_peers
+            && self.nodes.iter().all(|it| !it.disk.is_truncated())
+            && self.random.one_in(Stream::Churn, 3)
+        {
             self.checker.writes_lost = true;
-            self.nodes[node].disk.lose_tail(self.rng.below(4), false);
+            self.nodes[node].disk.lose_tail(self.random.below(Stream::Churn, 4), false);
             count(&mut self.counts, "lost tail", 1);
         }
     }

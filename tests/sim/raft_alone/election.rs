@@ -1,10 +1,10 @@
 //! Measures election latency and spurious elections. Run by `tests/bench/election.sh`.
 
-use skep_base::rng::Rng;
 use skep_base::time::Span;
 
 use super::World;
 use crate::net::{LAN, LinkQuality};
+use crate::random::Stream;
 use crate::runner::print_line;
 
 /// Number of leader crashes per disk speed.
@@ -33,7 +33,7 @@ impl World {
 fn failover(seed: u64, fsync: Span) -> Span {
     let mut world = World::fault_free(seed, 3, LAN, fsync);
     let leader = world.run_until_leader();
-    let extra = Rng::new(seed).below(1_000_000);
+    let extra = world.random.below(Stream::Outages, 1_000_000);
     world.run_until(world.now + Span(extra));
     let (crashed_at, before) = (world.now, world.checker.committed_index());
     world.crash(leader, true, Span::from_secs(10_000));

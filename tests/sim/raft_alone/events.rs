@@ -11,6 +11,7 @@ use super::check::{
 use super::{Event, NodeEvent, World};
 use crate::disk::Job;
 use crate::faults::{ArmedCrash, Fault, count};
+use crate::random::Stream;
 use crate::trace::{self, trace};
 
 /// Applied entries after which a member saves a snapshot.
@@ -103,7 +104,7 @@ impl World {
         let now = self.now;
         let first = self.nodes[node].wipe_count == 0 && node == 0;
         let member = &mut self.nodes[node];
-        member.start(&mut self.rng, now);
+        member.start(self.random.generator(Stream::NodeSeed(node)), now);
         trace!(now, "{node} starts as {:?} at {}", member.id, member.applied.index);
         let empty = member.disk.last_index() == 0 && member.disk.vote().0 == 0;
         if first && empty && self.checker.committed_index() == 0 {
@@ -127,7 +128,8 @@ impl World {
         }
         let Some(target) = self.nodes.iter().position(|other| other.id == to) else { return };
         assert_ne!(target, node, "a member sent a message to itself: {message:?}");
-        for span in self.net.deliver(&mut self.rng, node, target).into_iter().flatten() {
+        let rng = self.random.generator(Stream::RaftLink { from: node, to: target });
+        for span in self.net.deliver(rng, node, target).into_iter().flatten() {
             let node_event = NodeEvent::Message(from, Box::new(message.clone()));
             self.schedule(span, Event::Deliver(target, to, node_event));
         }
@@ -159,7 +161,7 @@ impl World {
     }
 
     pub(super) fn save_snapshot(&mut self, node: usize) {
-        let padding = if self.rng.one_in(8) { 700_000 } else { 100 };
+        let padding = if self.random.one_in(Stream::Snapshots(node), 8) { 700_000 } else { 100 };
         let member = &mut self.nodes[node];
         // Like the manager, a member saves only a snapshot whose last entry is on its disk.
         if member.raft.is_none() || !member.disk.contains(member.applied.index, member.applied.term)
@@ -179,7 +181,7 @@ impl World {
     }
 
     pub(super) fn send_snapshot(&mut self, node: usize, peer: NodeId) {
-        let padding = if self.rng.one_in(4) { 700_000 } else { 100 };
+        let padding = if self.random.one_in(Stream::Snapshots(node), 4) { 700_000 } else { 100 };
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
         let mut app = member.applied.clone();
@@ -230,10 +232,10 @@ impl World {
             });
         let now = self.now;
         let member = &mut self.nodes[node];
-        let torn = member.disk.crash(&mut self.rng, may_tear);
+        let torn = member.disk.crash(self.random.generator(Stream::Crash(node)), may_tear);
         member.stop();
         if power_loss {
-            member.clock.reboot(&mut self.rng, now);
+            member.clock.reboot(self.random.generator(Stream::Clock(node)), now);
         }
         self.check_durable_log(node);
         trace!(now, "{node} is down, power {power_loss}, torn {torn}");

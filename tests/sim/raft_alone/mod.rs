@@ -8,7 +8,6 @@ mod node;
 mod operator;
 
 use skep_base::id::{NodeId, RequestId};
-use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
 use skep_raft::io::{Input, Members, Output, Ticket};
 
@@ -19,6 +18,7 @@ use crate::disk::{Completion, Disk, Job};
 use crate::faults::{Counts, Fault, PlanConfig, count, plan};
 use crate::net::{LAN, LinkQuality, Net};
 use crate::queue::Queue;
+use crate::random::{Random, Stream};
 use crate::runner::{self, RunOptions, RunStats};
 use crate::trace::trace;
 
@@ -55,7 +55,7 @@ enum Event {
 
 pub(crate) struct World {
     options: RunOptions,
-    rng: Rng,
+    random: Random,
     now: Time,
     queue: Queue<Event>,
     net: Net,
@@ -84,24 +84,25 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
 
 impl World {
     fn new(options: &RunOptions) -> Self {
-        let mut rng = Rng::new(options.seed);
-        let members = [1, 2, 3, 3, 3, 3, 5, 5, 7][usize::try_from(rng.below(9)).unwrap()];
+        let mut random = Random::new(options.seed);
+        let members = [1, 2, 3, 3, 3, 3, 5, 5, 7][random.index(Stream::Cluster, 9)];
         let normal_quality = [LAN, LinkQuality { delay_min: Span::from_millis(20), ..LAN }]
-            [usize::from(rng.one_in(4))];
+            [usize::from(random.one_in(Stream::Cluster, 4))];
         let fsync = [Span(300), Span::from_millis(5), Span::from_millis(20), Span::from_millis(60)]
-            [usize::try_from(rng.below(4)).unwrap()];
+            [random.index(Stream::Cluster, 4)];
         let plan_config = PlanConfig {
             managers: members,
             hosts: members,
             points: FAIL_POINTS,
             from: Span::from_secs(1),
             to: FAULT_PHASE,
-            faults: rng.below(40),
+            faults: random.below(Stream::FaultPlan, 40),
         };
-        let plan = plan(options.seed, &plan_config);
+        let plan = plan(random.generator(Stream::FaultPlan), &plan_config);
         runner::set_planned_faults(plan.len());
-        let mut world = Self::with_plan(options.clone(), rng, members, normal_quality, fsync, plan);
-        let all_voters = world.rng.one_in(2);
+        let mut world =
+            Self::with_plan(options.clone(), random, members, normal_quality, fsync, plan);
+        let all_voters = world.random.one_in(Stream::Cluster, 2);
         world.start(all_voters);
         world
     }
@@ -110,7 +111,7 @@ impl World {
     fn fault_free(seed: u64, members: usize, normal_quality: LinkQuality, fsync: Span) -> Self {
         let options = RunOptions { seed, faults: None };
         let mut world =
-            Self::with_plan(options, Rng::new(seed), members, normal_quality, fsync, Vec::new());
+            Self::with_plan(options, Random::new(seed), members, normal_quality, fsync, Vec::new());
         world.operator_enabled = false;
         world.start(true);
         world
@@ -118,16 +119,17 @@ impl World {
 
     fn with_plan(
         options: RunOptions,
-        mut rng: Rng,
+        mut random: Random,
         members: usize,
         normal_quality: LinkQuality,
         fsync: Span,
         plan: Vec<(Time, Fault)>,
     ) -> Self {
-        let nodes = (0..members).map(|n| Node::new(n, &mut rng, fsync)).collect();
+        let nodes =
+            (0..members).map(|n| Node::new(n, random.generator(Stream::Clock(n)), fsync)).collect();
         Self {
             options,
-            rng,
+            random,
             now: Time(0),
             queue: Queue::new(),
             net: Net::new(members, normal_quality),
@@ -320,8 +322,8 @@ impl World {
     }
 
     fn start_disk(&mut self, node: usize) {
-        let (rng, now) = (&mut self.rng, self.now);
-        if let Some(duration) = self.nodes[node].disk.start(rng, now) {
+        let rng = self.random.generator(Stream::Disk(node));
+        if let Some(duration) = self.nodes[node].disk.start(rng, self.now) {
             let incarnation = self.nodes[node].incarnation;
             self.schedule(duration, Event::Node(node, incarnation, NodeEvent::DiskDone));
         }
@@ -342,7 +344,7 @@ impl World {
             match completions {
                 Completion::Persisted(ticket) => self.step(node, Input::Persisted { ticket }),
                 Completion::Rejected(ticket) => {
-                    let wait = Span(1 + self.rng.below(50_000));
+                    let wait = Span(1 + self.random.below(Stream::Disk(node), 50_000));
                     let incarnation = self.nodes[node].incarnation;
                     self.schedule(
                         wait,

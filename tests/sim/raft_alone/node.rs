@@ -11,6 +11,7 @@ use super::check::AppliedState;
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::{ArmedCrash, send_fail_point};
+use crate::random::random_bytes;
 
 /// Fail points. A member may crash before or after each.
 pub(crate) const FAIL_POINTS: &[&str] = &[
@@ -85,12 +86,12 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(index: usize, rng: &mut Rng, fsync: Span) -> Self {
+    pub(crate) fn new(index: usize, clock_rng: &mut Rng, fsync: Span) -> Self {
         Self {
             id: NodeId::new(index as u128 + 1),
             raft: None,
             disk: Disk::new(fsync),
-            clock: Clock::new(rng, Time(0)),
+            clock: Clock::new(clock_rng, Time(0)),
             incarnation: 0,
             frozen_until: Time(0),
             wake_at: None,
@@ -107,10 +108,9 @@ impl Node {
 
     /// Starts the process from the state on disk.
     pub(crate) fn start(&mut self, rng: &mut Rng, now: Time) {
-        let seed = std::array::from_fn(|_| u8::try_from(rng.below(256)).unwrap());
         let config = Config {
             id: self.id,
-            seed,
+            seed: random_bytes(rng),
             epoch: 1,
             timing: Timing::default(),
             uncommitted_bytes_max: 4 << 20,

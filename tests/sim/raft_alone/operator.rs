@@ -9,6 +9,7 @@ use skep_raft::io::{MemberChange, Members};
 
 use super::{Event, World};
 use crate::faults::count;
+use crate::random::Stream;
 use crate::trace::trace;
 
 impl World {
@@ -25,24 +26,25 @@ impl World {
             .map(|(n, _)| n)
     }
 
-    pub(super) fn random_node(&mut self) -> usize {
-        usize::try_from(self.rng.below(self.nodes.len() as u64)).unwrap()
+    pub(super) fn random_node(&mut self, stream: Stream) -> usize {
+        self.random.index(stream, self.nodes.len())
     }
 
     pub(super) fn client_step(&mut self) {
         if self.client_stopped {
             return;
         }
-        let node = self.random_node();
+        let node = self.random_node(Stream::Client(0));
         if self.nodes[node].frozen_until <= self.now {
-            if self.rng.one_in(3) {
+            if self.random.one_in(Stream::Client(0), 3) {
                 self.read(node);
             } else {
                 self.propose(node);
             }
         }
-        let wait =
-            Span::from_millis(1 + self.rng.below(if self.faults_enabled { 100 } else { 400 }));
+        let wait = Span::from_millis(
+            1 + self.random.below(Stream::Client(0), if self.faults_enabled { 100 } else { 400 }),
+        );
         self.schedule(wait, Event::Client);
     }
 
@@ -61,8 +63,8 @@ impl World {
     }
 
     pub(super) fn propose(&mut self, node: usize) {
-        let times = if self.rng.one_in(10) { 20 } else { 1 };
-        let large = self.rng.one_in(60);
+        let times = if self.random.one_in(Stream::Workload, 10) { 20 } else { 1 };
+        let large = self.random.one_in(Stream::Workload, 60);
         let member = &mut self.nodes[node];
         let local = member.clock.mono(self.now);
         let Some(raft) = &mut member.raft else { return };
@@ -98,7 +100,7 @@ impl World {
 
     /// Reconciles the membership with the existing hosts, and occasionally makes a random change.
     pub(super) fn operator_step(&mut self) {
-        let wait = Span::from_millis(100 + self.rng.below(500));
+        let wait = Span::from_millis(100 + self.random.below(Stream::Operator, 500));
         self.schedule(wait, Event::Operator);
         let Some(leader) = self.leader() else { return };
         let Some(members) = self.members().cloned() else { return };
@@ -119,10 +121,13 @@ impl World {
             MemberChange::Add(node.id)
         } else if let Some(id) = members.learners.first() {
             MemberChange::Promote(*id)
-        } else if self.faults_enabled && self.is_fully_healthy(&members) && self.rng.one_in(12) {
-            let node = self.random_node();
+        } else if self.faults_enabled
+            && self.is_fully_healthy(&members)
+            && self.random.one_in(Stream::Operator, 12)
+        {
+            let node = self.random_node(Stream::Operator);
             let id = self.nodes[node].id;
-            match self.rng.below(4) {
+            match self.random.below(Stream::Operator, 4) {
                 0 if !self.checker.writes_lost => {
                     self.nodes[node].leaving = true;
                     MemberChange::Remove(id)
@@ -196,8 +201,9 @@ impl World {
     }
 
     pub(super) fn transfer(&mut self, leader: usize) {
-        let to = self.random_node();
-        let to = (to != leader && self.rng.one_in(2)).then(|| self.nodes[to].id);
+        let to = self.random_node(Stream::Operator);
+        let to =
+            (to != leader && self.random.one_in(Stream::Operator, 2)).then(|| self.nodes[to].id);
         let member = &mut self.nodes[leader];
         let local = member.clock.mono(self.now);
         let mut out = Vec::new();

@@ -13,6 +13,7 @@ use super::runtime::SimRuntime;
 use super::stale_store::{Backup, StoreAccident};
 use super::{Event, World};
 use crate::net::Partition;
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// Interval between chances of an accident, and between checks of the exemptions.
@@ -70,13 +71,13 @@ impl World {
             return;
         }
         self.step_store_accident();
-        let machine = self.scenario_rng.below(self.machines.len() as u64) as usize;
+        let machine = self.random.index(Stream::Accidents, self.machines.len());
         let it = &self.machines[machine];
         if !it.is_up() || !it.has_joined() {
             return;
         }
         let (node, is_worker) = (it.id, !it.can_manage);
-        match self.scenario_rng.below(60) {
+        match self.random.below(Stream::Accidents, 60) {
             0 | 1 if is_worker => {
                 self.power_off(machine);
                 self.accidents.images.insert(node, self.take_image(machine));
@@ -98,14 +99,14 @@ impl World {
     }
 
     pub(super) fn power_off(&mut self, machine: usize) {
-        let downtime = Span::from_millis(100 + self.scenario_rng.below(3_000));
+        let downtime = Span::from_millis(100 + self.random.below(Stream::Accidents, 3_000));
         self.crash(machine, true, downtime);
     }
 
     /// Cuts a host off from the others for up to this many seconds, in half of the calls.
     fn maybe_disconnect(&mut self, machine: usize, seconds: u64) {
-        if self.scenario_rng.one_in(2) {
-            let span = Span::from_secs(1 + self.scenario_rng.below(seconds));
+        if self.random.one_in(Stream::Accidents, 2) {
+            let span = Span::from_secs(1 + self.random.below(Stream::Accidents, seconds));
             self.disconnect(machine, span);
         }
     }
@@ -131,7 +132,7 @@ impl World {
 
     fn lose_volume(&mut self, machine: usize) {
         let names: Vec<_> = self.machines[machine].runtime.volumes.copies.keys().cloned().collect();
-        let Some(name) = self.pick(&names) else { return };
+        let Some(name) = self.random.pick(Stream::Accidents, &names) else { return };
         self.power_off(machine);
         if self.has_only_identified_data(self.machines[machine].id) {
             trace!(self.now, "{machine} loses {name}");

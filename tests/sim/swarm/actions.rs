@@ -8,6 +8,7 @@ use super::outputs::action_fail_point;
 use super::runtime::Behavior;
 use super::{Event, MachineEvent, World};
 use crate::faults::count;
+use crate::random::Stream;
 use crate::trace::trace;
 
 impl World {
@@ -28,7 +29,7 @@ impl World {
         let mono = it.clock.now(self.now).mono;
         let late = matches!(action, Action::Start { deadline: Some(by) } if mono >= *by);
         let refused = matches!(action, Action::Start { .. }) && !it.runtime.may_start(task, mono);
-        let rng = faults.then_some(&mut self.rng);
+        let rng = faults.then(|| self.random.generator(Stream::Runtime(machine)));
         let (outcome, behavior) = if late {
             (wio::Outcome::LeaseExpired, None)
         } else if refused {
@@ -42,7 +43,7 @@ impl World {
         let unwritten = record.is_some()
             && failed
             && matches!(action, Action::Clean | Action::Persist)
-            && self.rng.one_in(2);
+            && self.random.one_in(Stream::Runtime(machine), 2);
         count(&mut self.counts, "records not written", u64::from(unwritten));
         if let Some(record) = record.filter(|_| !unwritten) {
             self.machines[machine].runtime.update_record(task, record);
@@ -82,12 +83,15 @@ impl World {
         let (after, code) = match (action, behavior) {
             (Action::Start { .. }, Some(Behavior::Exits { after, code })) => (after, code),
             (Action::Start { .. }, Some(Behavior::KeepsRunning))
-                if self.faults_enabled && self.rng.one_in(8) =>
+                if self.faults_enabled
+                    && self.random.one_in(Stream::ContainerExits(machine), 8) =>
             {
-                (self.random_delay(60_000), 1)
+                (self.random.delay(Stream::ContainerExits(machine), 60_000), 1)
             }
-            (Action::Stop, _) if image != "stubborn" => (self.random_delay(200), 0),
-            (Action::Kill, _) => (self.random_delay(5), 137),
+            (Action::Stop, _) if image != "stubborn" => {
+                (self.random.delay(Stream::ContainerExits(machine), 200), 0)
+            }
+            (Action::Kill, _) => (self.random.delay(Stream::ContainerExits(machine), 5), 137),
             (
                 Action::Start { .. }
                 | Action::Stop
@@ -136,10 +140,10 @@ impl World {
             trace!(self.now, "{machine} the shim of {task} stops it");
             count(&mut self.counts, "stopped by shims", 1);
             if self.machines[machine].runtime.image(task) != "stubborn" {
-                let wait = self.random_delay(200);
+                let wait = self.random.delay(Stream::ContainerExits(machine), 200);
                 self.schedule(wait, Event::Exit(machine, task, pid, 0));
             }
-            let wait = grace + self.random_delay(5);
+            let wait = grace + self.random.delay(Stream::ContainerExits(machine), 5);
             self.schedule(wait, Event::Exit(machine, task, pid, 137));
         }
         self.schedule_extended_leases(machine, until);
@@ -157,9 +161,14 @@ impl World {
             _ if self.faults_enabled => 40,
             _ => u64::MAX,
         };
-        let healthy = failure_odds > 0 && !self.rng.one_in(failure_odds);
-        let hangs = !healthy && self.rng.one_in(2);
-        let duration = if hangs { probe.timeout } else { self.random_delay(200) };
+        let healthy =
+            failure_odds > 0 && !self.random.one_in(Stream::HealthChecks(machine), failure_odds);
+        let hangs = !healthy && self.random.one_in(Stream::HealthChecks(machine), 2);
+        let duration = if hangs {
+            probe.timeout
+        } else {
+            self.random.delay(Stream::HealthChecks(machine), 200)
+        };
         let probed = match (healthy, hangs) {
             (true, _) => wio::ProbeResult::Exited { code: 0, output: String::new() },
             (false, true) => wio::ProbeResult::TimedOut,

@@ -3,7 +3,6 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId};
-use skep_base::rng::Rng;
 use skep_base::time::Span;
 use skep_logic::manager::io::{Command, CommandError, Reply, View};
 use skep_logic::store::ApplyResult;
@@ -12,6 +11,7 @@ use super::commands::Waiter;
 use super::reference::ReferenceState;
 use super::{Event, MachineEvent, World};
 use crate::faults::count;
+use crate::random::{Random, Stream};
 use crate::trace::trace;
 
 /// Client request timeout.
@@ -71,9 +71,9 @@ impl ResponseHistory {
 }
 
 impl Client {
-    pub(crate) fn new(number: u64, rng: &mut Rng) -> Self {
-        let pause = Span::from_millis([300, 1_500, 5_000][usize::try_from(rng.below(3)).unwrap()]);
-        Self { current: None, timer_generation: number * 1_000_000, hint: None, pause }
+    pub(crate) fn new(index: usize, random: &mut Random) -> Self {
+        let pause = Span::from_millis([300, 1_500, 5_000][random.index(Stream::Client(index), 3)]);
+        Self { current: None, timer_generation: index as u64 * 1_000_000, hint: None, pause }
     }
 
     /// The user of the scenarios with accidents or standbys.
@@ -133,7 +133,7 @@ impl World {
         if managers.is_empty() {
             return;
         }
-        let any = managers[usize::try_from(self.rng.below(managers.len() as u64)).unwrap()];
+        let any = managers[self.random.index(Stream::Client(client), managers.len())];
         let to = hinted.unwrap_or(any);
         let Some(current) = &mut self.clients[client].current else { return };
         current.attempts += 1;
@@ -293,7 +293,7 @@ impl World {
         self.clients[client].timer_generation += 1;
         let timer_generation = self.clients[client].timer_generation;
         let wait = if let Some(millis) = retry_millis {
-            self.random_delay(millis)
+            self.random.delay(Stream::Client(client), millis)
         } else {
             self.clients[client].current = None;
             let pause = if self.faults_enabled && self.script.is_empty() {
@@ -301,7 +301,7 @@ impl World {
             } else {
                 20
             };
-            self.random_delay(pause)
+            self.random.delay(Stream::Client(client), pause)
         };
         self.schedule(wait, Event::Client(client, timer_generation));
     }

@@ -7,6 +7,7 @@ use skep_logic::node::io::{CommandResult, Input};
 
 use super::joins::Caller;
 use super::{Event, MachineEvent, World};
+use crate::random::Stream;
 
 /// A forwarded command without a response fails after this time.
 const FORWARD_TIMEOUT: Span = Span::from_secs(2);
@@ -97,7 +98,10 @@ impl World {
         }
         // Drop only successful responses. A rejected request is not in the log, so a retry could be
         // accepted.
-        if self.faults_enabled && reply.is_ok() && self.extra_rng.one_in(20) {
+        if self.faults_enabled
+            && reply.is_ok()
+            && self.random.one_in(Stream::Responses(machine), 20)
+        {
             return self.count("lost responses");
         }
         let reply = Box::new(reply);

@@ -13,6 +13,7 @@ use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::CloseReason;
 
 use super::{Event, World};
+use crate::random::Stream;
 
 /// Retransmission delay for a lost segment.
 const RETRANSMIT_DELAY: Span = Span::from_millis(200);
@@ -55,6 +56,12 @@ struct End {
 }
 
 impl Connection {
+    /// The random stream for the messages that this side sends.
+    fn link(&self, sender: Side) -> Stream {
+        let [from, to] = self.hosts(sender);
+        Stream::SessionLink { from, to }
+    }
+
     /// The sending and the receiving host of a message from this side.
     pub(super) fn hosts(&self, from: Side) -> [usize; 2] {
         [from, from.peer()].map(|side| self.ends[side as usize].machine)
@@ -93,7 +100,8 @@ impl World {
         end.outgoing.push_back(message);
         assert!(end.outgoing.len() < 10_000, "invariant_queues_are_bounded: a session");
         if end.outgoing.len() == 1 {
-            let delay = self.net.delay(&mut self.rng);
+            let link = self.connections[&number].link(from);
+            let delay = self.net.delay(self.random.generator(link));
             self.schedule(delay, Event::Stream(number, from));
         }
     }
@@ -130,14 +138,15 @@ impl World {
         if frozen_until > self.now {
             return self.queue.push(frozen_until, next);
         }
-        let is_lost = self.rng.below(1_000) < self.net.quality.loss;
+        let link = connection.link(from);
+        let is_lost = self.net.is_lost(self.random.generator(link));
         if is_lost || !self.net.can_reach(sender.machine, receiver.machine) {
             return self.schedule(RETRANSMIT_DELAY, next);
         }
         let stream = &mut connection.ends[from as usize].outgoing;
         let Some(message) = stream.pop_front() else { return };
         if !stream.is_empty() {
-            let delay = self.net.delay(&mut self.rng);
+            let delay = self.net.delay(self.random.generator(link));
             self.schedule(delay, next);
         }
         self.receive(number, from.peer(), message);

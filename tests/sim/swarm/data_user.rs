@@ -20,6 +20,7 @@ use super::volumes::{
     add_data, definition_of, image_owner, mounts, names_a_remedy, set_definition,
 };
 use super::workload::{spec, update};
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// A named volume, an image volume, a relative bind and an absolute one.
@@ -40,9 +41,10 @@ enum Remedy {
 impl World {
     /// Picks the user's next command, or changes a node's volumes directly.
     pub(super) fn data_command(&mut self) -> Option<Command> {
-        let name = self.pick(&VOLUMES)?;
+        let name = self.random.pick(Stream::DataWorkload, &VOLUMES)?;
         let service = self.services_on(name).pop();
-        let (choice, may_change_data) = (self.rng.below(20), !self.awaits_merge(name));
+        let (choice, may_change_data) =
+            (self.random.below(Stream::DataWorkload, 20), !self.awaits_merge(name));
         let Some(service) = service else { return self.create_database(name) };
         match choice {
             0..=3 => return self.remedy_command(name),
@@ -76,14 +78,16 @@ impl World {
     fn create_database(&mut self, name: &str) -> Option<Command> {
         let (definition, mode) = (self.next_serial(), Mode::Replicated { replicas: 1 });
         let last = self.reference.store.volume(name).claims.last().map(|it| it.service.clone());
-        let kept = image_owner(name).or(last.as_deref().filter(|_| self.rng.one_in(2)));
+        let kept = image_owner(name)
+            .or(last.as_deref().filter(|_| self.random.one_in(Stream::DataWorkload, 2)));
         if last.is_some() && kept.is_none() {
             self.count("renames");
         }
         let service = kept.map_or_else(|| format!("db{definition}"), str::to_owned);
-        let image = if self.rng.one_in(6) { "stubborn" } else { "run" };
+        let image = if self.random.one_in(Stream::DataWorkload, 6) { "stubborn" } else { "run" };
         // A published port gives the tasks addresses, which a stale store may lease again.
-        let port = if self.rng.one_in(2) { 8_000 + definition as u16 } else { 0 };
+        let port =
+            if self.random.one_in(Stream::DataWorkload, 2) { 8_000 + definition as u16 } else { 0 };
         let mut spec: ServiceSpec = spec(&service, image, mode, port);
         add_data(&mut spec, name);
         self.add_requirement(&mut spec.task, VOLUMES.iter().position(|it| *it == name)?);
@@ -132,7 +136,7 @@ impl World {
         let nodes: Vec<_> = self.reference.store.nodes().cloned().collect();
         let drained = nodes.iter().find(|it| it.spec.availability == Availability::Drain).cloned();
         let availability = drained.as_ref().map_or(Availability::Drain, |_| Availability::Active);
-        let node = drained.or_else(|| self.pick(&nodes))?;
+        let node = drained.or_else(|| self.random.pick(Stream::DataWorkload, &nodes))?;
         let spec = NodeSpec { availability, ..node.spec.clone() };
         Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
     }
@@ -141,14 +145,14 @@ impl World {
     fn choose_copy(&mut self, name: &str) -> Option<Command> {
         let nodes = self.machines.iter().map(|it| it.id);
         let nodes: Vec<_> = nodes.filter(|it| self.copy_on(*it, name).is_some()).collect();
-        let node = self.pick(&nodes)?;
+        let node = self.random.pick(Stream::DataWorkload, &nodes)?;
         Some(Command::ClaimData(ClaimCommand::Choose { name: name.to_owned(), node }))
     }
 
     /// A host on which the user can replace the volume, often one that has a copy.
     fn host_with_unused(&mut self, name: &str) -> Option<usize> {
         let is_moving = self.reference.store.volume_moves().iter().any(|it| it.locks(name));
-        let needs_copy = !self.rng.one_in(4);
+        let needs_copy = !self.random.one_in(Stream::DataWorkload, 4);
         let is_suitable = |n: &usize| {
             let it = &self.machines[*n];
             it.is_up()
@@ -157,7 +161,7 @@ impl World {
                 && (!needs_copy || it.runtime.volumes.copies.contains_key(name))
         };
         let hosts: Vec<_> = (0..self.machines.len()).filter(is_suitable).collect();
-        self.pick(&hosts).filter(|_| !is_moving)
+        self.random.pick(Stream::DataWorkload, &hosts).filter(|_| !is_moving)
     }
 
     fn import_volume(&mut self, name: &str) {

@@ -15,6 +15,7 @@ use skep_model::volume::{ClaimCommand, is_bind};
 use super::World;
 use super::volumes::{compose_labels, declared_path};
 use super::workload::update;
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// The binds below this directory are relative in their Compose file.
@@ -77,7 +78,7 @@ impl World {
         let managers = (0..self.machines.len()).filter(|at| {
             self.machines[*at].manager().is_some() && self.machines[*at].has_session()
         });
-        let local = self.pick(&Vec::from_iter(managers))?;
+        let local = self.random.pick(Stream::DeployWorkload, &Vec::from_iter(managers))?;
         let store = &self.reference.store;
         let leaders = self.machines.iter().filter(|host| host.serves_sessions());
         let view = leaders

@@ -6,6 +6,7 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 
 use super::{MachineEvent, World};
+use crate::random::Stream;
 
 impl World {
     pub(super) fn machine_index(&self, id: NodeId) -> Option<usize> {
@@ -27,7 +28,7 @@ impl World {
     pub(super) fn find_leader(&mut self, machine: usize) -> Option<usize> {
         let managers: Vec<usize> =
             (0..self.machines.len()).filter(|n| self.machines[*n].manager().is_some()).collect();
-        let any = self.pick(&managers)?;
+        let any = self.random.pick(Stream::Discovery(machine), &managers)?;
         let asked = if self.machines[machine].leader.is_some() { machine } else { any };
         let leader = self.machines[asked].leader.filter(|_| self.responds(machine, asked))?;
         self.machine_index(leader).filter(|leader| self.is_serving(machine, *leader))
@@ -44,8 +45,10 @@ impl World {
 
     /// The delay of one request or response. `None` if its connection breaks.
     pub(super) fn transit_time(&mut self, from: usize, to: usize) -> Option<Span> {
-        let is_lost = from != to && self.rng.below(1_000) < self.net.quality.loss;
-        (!is_lost && self.are_connected(from, to)).then(|| self.net.delay(&mut self.rng))
+        let link = Stream::RequestLink { from, to };
+        let is_lost = from != to && self.net.is_lost(self.random.generator(link));
+        (!is_lost && self.are_connected(from, to))
+            .then(|| self.net.delay(self.random.generator(link)))
     }
 
     /// Each member's last gossip heartbeat, by the observer's clock: now, or long ago.

@@ -13,11 +13,11 @@ use skep_raft::io::Members;
 
 use super::certificates::Credentials;
 use super::connections::Side;
-use super::machine::random_bytes;
 use super::storage::Seal;
 use super::{Event, MachineEvent, STABLE_AFTER, World};
 use crate::faults::{ArmedCrash, Fault, count};
 use crate::net::Partition;
+use crate::random::{Stream, random_bytes};
 use crate::trace::{self, trace};
 
 impl World {
@@ -162,13 +162,14 @@ impl World {
             if !self.machines[machine].is_manager {
                 self.delete_log(machine);
             }
-            self.machines[machine].start(&mut self.rng, self.now);
+            self.machines[machine]
+                .start(self.random.generator(Stream::NodeSeed(machine)), self.now);
         }
         let ((), out) = self.call_node(machine, Node::start);
         self.perform_all(machine, out);
         self.run_node(machine);
         if self.machines[machine].is_up() {
-            let wait = self.random_delay(50);
+            let wait = self.random.delay(Stream::Discovery(machine), 50);
             self.schedule_on(machine, wait, MachineEvent::Connect);
             self.schedule_on(machine, wait, MachineEvent::Join);
         }
@@ -176,11 +177,12 @@ impl World {
 
     /// Starts a host with `skep init`, sometimes with `--autolock`.
     fn init_cluster(&mut self, machine: usize) {
-        let (root, unlock_key) = (random_bytes(&mut self.extra_rng), self.random_unlock_key(4));
+        let root = random_bytes(self.random.generator(Stream::CaRoots));
+        let unlock_key = self.random_unlock_key(4);
         let it = &mut self.machines[machine];
         let now = it.clock.now(self.now);
         it.credentials = Some(Credentials::for_first_manager(&root, now.wall));
-        it.start(&mut self.rng, self.now);
+        it.start(self.random.generator(Stream::NodeSeed(machine)), self.now);
         it.process.initial_root = root;
         let options =
             BootstrapOptions { rebalance: self.scenario.rebalance, ..BootstrapOptions::default() };
@@ -224,7 +226,9 @@ impl World {
             });
         let now = self.now;
         let incarnation = self.machines[machine].incarnation;
-        let torn = self.machines[machine].disk.crash(&mut self.rng, may_tear);
+        let torn = self.machines[machine]
+            .disk
+            .crash(self.random.generator(Stream::Crash(machine)), may_tear);
         count(&mut self.counts, "torn tails", u64::from(torn));
         trace!(now, "{machine} is down, power {power_loss}, torn {torn}");
         // Each container action in flight either completes or is lost.
@@ -233,19 +237,19 @@ impl World {
         self.machines[machine].stop();
         for (_, event) in in_flight {
             if let Event::Machine(_, _, MachineEvent::Action(task, action, record)) = event
-                && self.rng.one_in(2)
+                && self.random.one_in(Stream::Crash(machine), 2)
             {
                 self.perform_action(machine, task, &action, record.as_deref(), false);
             }
         }
         let it = &mut self.machines[machine];
         if power_loss {
-            it.clock.reboot(&mut self.rng, now);
-            if self.faults_enabled && self.extra_rng.one_in(4) {
+            it.clock.reboot(self.random.generator(Stream::Clock(machine)), now);
+            if self.faults_enabled && self.random.one_in(Stream::Clock(machine), 4) {
                 // Simulates a board with no real-time clock and no time server.
                 it.clock.set_wall(now, Wall(0));
             }
-            let graceful = self.rng.one_in(3);
+            let graceful = self.random.one_in(Stream::Crash(machine), 3);
             it.runtime.reboot(graceful, it.clock.now(now).wall);
             it.powered_on = false;
             self.update_running(machine);
@@ -265,7 +269,9 @@ impl World {
         count(&mut self.counts, fault.name(), 1);
         let now = self.now;
         match fault {
-            Fault::Crash { node, power_loss: false, downtime } if self.extra_rng.one_in(2) => {
+            Fault::Crash { node, power_loss: false, downtime }
+                if self.random.one_in(Stream::Crash(node), 2) =>
+            {
                 self.stop_gracefully(node, downtime);
             }
             Fault::Crash { node, power_loss, downtime } => self.crash(node, power_loss, downtime),
@@ -323,7 +329,7 @@ impl World {
                 if one == other
                     || !is_running
                     || !self.are_connected(one, other)
-                    || self.extra_rng.one_in(4)
+                    || self.random.one_in(Stream::Reachability, 4)
                 {
                     continue;
                 }

@@ -15,6 +15,7 @@ use skep_model::task::Task;
 use super::World;
 use super::machine::Machine;
 use crate::faults::count;
+use crate::random::Stream;
 
 /// Everything that the task's node may hold for it.
 fn file_keys(task: &Task) -> impl Iterator<Item = Key> {
@@ -39,7 +40,8 @@ impl World {
 
     /// Gives the container a random choice of the existing secrets and configs.
     pub(super) fn choose_files(&mut self, container: &mut ContainerSpec) {
-        let (store, rng) = (&self.reference.store, &mut self.rng);
+        let store = &self.reference.store;
+        let rng = self.random.generator(Stream::FilesWorkload);
         let secrets = store.secrets().filter(|_| rng.one_in(2));
         container.secrets = secrets.map(|it| reference(it.id, &it.name)).collect();
         let configs = store.configs().filter(|_| rng.one_in(2));
@@ -48,7 +50,7 @@ impl World {
 
     /// Creates a secret or config whose data is its name, or changes credentials or autolock.
     pub(super) fn files_command(&mut self) -> Command {
-        let name = format!("p{}", self.rng.below(4));
+        let name = format!("p{}", self.random.below(Stream::FilesWorkload, 4));
         let data = name.clone().into_bytes();
         let payload = Box::new(Payload {
             name,
@@ -57,14 +59,14 @@ impl World {
             templating: false,
             as_written: Default::default(),
         });
-        let (kind, name, payload) = match self.rng.below(7) {
+        let (kind, name, payload) = match self.random.below(Stream::FilesWorkload, 7) {
             0..=2 => return Command::CreateSecret(payload),
             3 => return Command::CreateConfig(payload),
             4 => return self.autolock_command(),
             _ => {
                 let name = registry_auth::resource_name("run").unwrap();
                 let old = self.reference.store.resource_named(registry_auth::KIND, &name);
-                if let Some(old) = old.filter(|_| self.rng.one_in(3)) {
+                if let Some(old) = old.filter(|_| self.random.one_in(Stream::FilesWorkload, 3)) {
                     return Command::RemoveResource { id: old.id };
                 }
                 let auth = registry_auth::RegistryAuth::IdentityToken(self.requests.to_string());

@@ -12,6 +12,7 @@ use skep_model::task::Task;
 
 use super::workload::{spec, update};
 use super::{World, volumes};
+use crate::random::Stream;
 
 pub(crate) const REQUIRED_EVENTS: &[&str] = &["starts of members", "starts of scheduled tasks"];
 
@@ -40,8 +41,8 @@ impl World {
             return Some(self.create_group_service(missing));
         }
         let services: Vec<_> = self.reference.store.services().cloned().collect();
-        let service = self.pick(&services)?;
-        match self.rng.below(60) {
+        let service = self.random.pick(Stream::GroupsWorkload, &services)?;
+        match self.random.below(Stream::GroupsWorkload, 60) {
             0..=3 => Some(update(&service, |spec| spec.task.force_update += 1)),
             4 if service.spec.task.sharing().joined().next().is_some() => {
                 Some(Command::RemoveService { id: service.id })

@@ -15,6 +15,7 @@ use super::commands::Waiter;
 use super::{Event, MachineEvent, Scenario, World};
 use crate::faults::count;
 use crate::net::LAN;
+use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
 
 const FAULT_PHASE: Span = Span::from_secs(600);
@@ -125,12 +126,13 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
 /// The leader dies a few seconds later.
 fn check_failover_after_drop_out(seed: u64) {
     let mut world = World::with_three_managers(seed);
-    let (leader, gap) = (world.leader().expect("a leader"), 2_300 + world.rng.below(5_000));
+    let leader = world.leader().expect("a leader");
+    let gap = 2_300 + world.random.below(Stream::Outages, 5_000);
     let end = world.now + Span::from_millis(gap);
     world.jitter.stalls = vec![Vec::new(); 3];
     (world.jitter.stalls[leader], world.jitter.fault) =
         (vec![(world.now, end)], Some(Fault::Scans));
-    let pause = 2_000 + world.rng.below(3_000);
+    let pause = 2_000 + world.random.below(Stream::Outages, 3_000);
     world.run_for(Span::from_millis(gap + pause));
     world.crash(world.leader().expect("a leader"), true, FAULT_PHASE);
     let start = world.now;
@@ -191,7 +193,8 @@ impl World {
     }
 
     fn start_jitter(&mut self, fault: Fault) {
-        let stalls = self.machines.iter().map(|_| fault.stalls(&mut self.scenario_rng, self.now));
+        let stalls = (0..self.machines.len())
+            .map(|host| fault.stalls(self.random.generator(Stream::Jitter(host)), self.now));
         (self.jitter.stalls, self.jitter.fault) = (stalls.collect(), Some(fault));
     }
 
@@ -204,7 +207,7 @@ impl World {
                 }
             }
             if step.is_multiple_of(COMMAND_INTERVAL.0 / STEP.0) {
-                let host = self.rng.below(3) as usize;
+                let host = self.random.index(Stream::Client(0), 3);
                 self.send_user_command(host);
             }
             self.run_for(STEP);
@@ -215,7 +218,7 @@ impl World {
     fn send_user_command(&mut self, host: usize) {
         self.requests += 1;
         let request = RequestId::new(u128::from(u64::MAX) + self.requests);
-        let command = if self.rng.one_in(2) {
+        let command = if self.random.one_in(Stream::Workload, 2) {
             Command::Read
         } else {
             let payload = self.requests.to_le_bytes().to_vec();

@@ -9,6 +9,7 @@ use skep_model::protocol::peer::{ManagerAddress, Refusal};
 
 use super::certificates::Credentials;
 use super::{MachineEvent, World};
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// Interval between join attempts.
@@ -46,7 +47,8 @@ impl World {
             return;
         };
         let role = if it.is_manager { Role::Manager } else { Role::Worker };
-        let is_secret_valid = !(self.faults_enabled && self.extra_rng.one_in(8));
+        let is_secret_valid =
+            !(self.faults_enabled && self.random.one_in(Stream::Joins(machine), 8));
         let request = JoinRequest {
             caller: (machine, it.incarnation),
             secret: trust.secret(role) ^ u128::from(!is_secret_valid),
@@ -101,7 +103,7 @@ impl World {
             gossip_keys: record.trust().gossip_keys.clone(),
         };
         self.invariant_a_retried_join_adds_one_node(leader, node, request);
-        if self.faults_enabled && self.extra_rng.one_in(5) {
+        if self.faults_enabled && self.random.one_in(Stream::Responses(leader), 5) {
             return self.count("join responses lost");
         }
         self.respond(leader, caller, MachineEvent::Joined(Box::new(response)));
@@ -148,7 +150,7 @@ impl World {
         (it.stored_managers, it.gossip_keys) = (response.managers, response.gossip_keys);
         it.credentials = Some(response.credentials);
         let worker = it.node.take().expect("the daemon runs").into_worker();
-        it.start_node(worker, &mut self.rng, self.now);
+        it.start_node(worker, self.random.generator(Stream::NodeSeed(machine)), self.now);
         self.count("joins");
         self.connect(machine);
     }

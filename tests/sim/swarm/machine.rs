@@ -30,6 +30,7 @@ use super::storage::Seal;
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::faults::ArmedCrash;
+use crate::random::{Random, Stream, random_bytes};
 
 /// A manager saves a snapshot after this many bytes of entries.
 const SNAPSHOT_BYTES: u64 = 20_000;
@@ -82,7 +83,7 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn new(index: usize, is_manager: bool, rng: &mut Rng, fsync: Span) -> Self {
+    pub(crate) fn new(index: usize, is_manager: bool, random: &mut Random, fsync: Span) -> Self {
         let id = NodeId::new(index as u128 + 1);
         Self {
             id,
@@ -92,7 +93,7 @@ impl Machine {
             node: None,
             disk: Disk::new(fsync),
             runtime: SimRuntime::default(),
-            clock: Clock::new(rng, Time(0)),
+            clock: Clock::new(random.generator(Stream::Clock(index)), Time(0)),
             hardware: Hardware::Complete,
             powered_on: false,
             incarnation: 0,
@@ -292,8 +293,4 @@ impl Machine {
             }
         }
     }
-}
-
-pub(super) fn random_bytes(rng: &mut Rng) -> [u8; 32] {
-    std::array::from_fn(|_| u8::try_from(rng.below(256)).unwrap())
 }

@@ -67,6 +67,7 @@ use self::stale_store::StoreAccident;
 use crate::faults::{Counts, Fault, PlanConfig, count, plan};
 use crate::net::{LAN, LinkQuality, Net, Partition};
 use crate::queue::Queue;
+use crate::random::{Random, Stream};
 use crate::runner::{self, RunOptions, RunStats};
 use crate::trace::trace;
 
@@ -189,7 +190,7 @@ pub(super) enum Event {
 /// The state of the whole simulation.
 pub(crate) struct World {
     options: RunOptions,
-    rng: Rng,
+    random: Random,
     now: Time,
     queue: Queue<Event>,
     net: Net,
@@ -221,10 +222,6 @@ pub(crate) struct World {
     writes_lost: bool,
     leaders: BTreeMap<u64, NodeId>,
     scenario: Scenario,
-    /// A separate generator for features added later, so that existing seeds keep their runs.
-    scenario_rng: Rng,
-    /// A third generator, for the same reason.
-    extra_rng: Rng,
     quorum_loss: QuorumLoss,
     volume_data: volumes::VolumeData,
     moves: moves::Moves,
@@ -371,30 +368,31 @@ fn run_with(options: &RunOptions, scenario: Scenario) -> RunStats {
 
 impl World {
     fn new(options: &RunOptions, scenario: Scenario) -> Self {
-        let mut rng = Rng::new(options.seed);
-        let (managers, workers) = scenario.cluster_size(&mut rng);
+        let mut random = Random::new(options.seed);
+        let (managers, workers) = scenario.cluster_size(random.generator(Stream::Cluster));
         let machines = managers + workers;
         let normal_quality = [LAN, LinkQuality { delay_min: Span::from_millis(10), ..LAN }]
-            [usize::from(rng.one_in(4))];
+            [usize::from(random.one_in(Stream::Cluster, 4))];
         let fsync = [Span(300), Span::from_millis(5), Span::from_millis(20), Span::from_millis(60)]
-            [usize::try_from(rng.below(4)).unwrap()];
+            [random.index(Stream::Cluster, 4)];
         let times = if scenario.rebalance { REBALANCE_PHASE_FACTOR } else { 1 };
         let (from, to) = (Span::from_secs(3), scenario.fault_phase());
-        let faults = rng.below(40) * times;
+        let faults = random.below(Stream::FaultPlan, 40) * times;
         let plan_config =
             PlanConfig { managers, hosts: machines, points: FAIL_POINTS, from, to, faults };
-        let mut plan = plan(options.seed, &plan_config);
+        let mut plan = plan(random.generator(Stream::FaultPlan), &plan_config);
         fail_points::arm(&mut plan, machines);
         runner::set_planned_faults(plan.len());
         let machines: Vec<_> =
-            (0..machines).map(|n| Machine::new(n, n < managers, &mut rng, fsync)).collect();
-        let mut clients: Vec<_> = (0..1 + rng.below(2)).map(|n| Client::new(n, &mut rng)).collect();
+            (0..machines).map(|n| Machine::new(n, n < managers, &mut random, fsync)).collect();
+        let mut clients: Vec<_> =
+            (0..=random.index(Stream::Cluster, 2)).map(|n| Client::new(n, &mut random)).collect();
         if scenario.accidents || scenario.standbys {
             clients = vec![Client::data_user()];
         }
         let mut world = Self {
             options: options.clone(),
-            rng,
+            random,
             now: Time(0),
             queue: Queue::new(),
             net: Net::new(machines.len(), normal_quality),
@@ -420,8 +418,6 @@ impl World {
             writes_lost: false,
             leaders: BTreeMap::new(),
             scenario,
-            scenario_rng: Rng::new(options.seed ^ 0x3012_e000),
-            extra_rng: Rng::new(options.seed ^ 0x1a7e_0000),
             quorum_loss: QuorumLoss::default(),
             volume_data: volumes::VolumeData::default(),
             moves: moves::Moves::default(),
@@ -446,8 +442,9 @@ impl World {
             let may_join_late = !(self.machines[machine].can_manage
                 || self.scenario.accidents
                 || self.scenario.standbys);
-            if may_join_late && self.extra_rng.one_in(3) {
-                self.machines[machine].join_at = Time(self.extra_rng.below(self.fault_phase.0));
+            if may_join_late && self.random.one_in(Stream::Joins(machine), 3) {
+                self.machines[machine].join_at =
+                    Time(self.random.below(Stream::Joins(machine), self.fault_phase.0));
             }
             self.start_machine(machine);
         }
@@ -456,7 +453,7 @@ impl World {
         }
         if self.scenario.quorum_loss {
             let earliest = if self.scenario.accidents { 40 } else { 10 };
-            let at = Span::from_secs(earliest + self.scenario_rng.below(50));
+            let at = Span::from_secs(earliest + self.random.below(Stream::QuorumLoss, 50));
             self.schedule(at, Event::QuorumLoss(quorum_loss::Step::Start));
         }
         if self.scenario.accidents {
@@ -517,10 +514,6 @@ impl World {
     /// Schedules an event for the host's current process.
     fn schedule_on(&mut self, machine: usize, span: Span, event: MachineEvent) {
         self.schedule(span, Event::Machine(machine, self.machines[machine].incarnation, event));
-    }
-
-    fn random_delay(&mut self, millis: u64) -> Span {
-        Span(1 + self.rng.below(millis * 1_000))
     }
 
     fn run_until(&mut self, end: Time, done: impl Fn(&Self) -> bool) {

@@ -15,6 +15,7 @@ use skep_model::volume::is_bind;
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::{Event, MachineEvent, World};
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// The state of the operations and of the copies, by move id.
@@ -42,13 +43,20 @@ impl World {
     pub(super) fn move_command(&mut self) -> Option<Command> {
         let mut moves = self.reference.store.volume_moves();
         moves.retain(|it| it.phase.locks_volumes());
-        if let Some(current) = self.pick(&moves).filter(|_| self.rng.one_in(6)) {
+        if let Some(current) = self
+            .random
+            .pick(Stream::MovesWorkload, &moves)
+            .filter(|_| self.random.one_in(Stream::MovesWorkload, 6))
+        {
             return Some(Command::MoveVolume(MoveCommand::Cancel { id: current.id }));
         }
         let volumes: Vec<_> = self.reference.store.volumes().map(|(name, _)| name).collect();
         let nodes: Vec<_> = self.machines.iter().map(|it| it.id).collect();
-        let to = self.pick(&nodes).filter(|_| self.rng.one_in(3));
-        let volume = self.pick(&volumes)?;
+        let to = self
+            .random
+            .pick(Stream::MovesWorkload, &nodes)
+            .filter(|_| self.random.one_in(Stream::MovesWorkload, 3));
+        let volume = self.random.pick(Stream::MovesWorkload, &volumes)?;
         Some(Command::MoveVolume(MoveCommand::Start { volume, from: None, to }))
     }
 
@@ -58,8 +66,8 @@ impl World {
         let is_first = self.moves.running.insert((leader, incarnation, id), false).is_none();
         assert!(is_first, "invariant_a_move_has_one_operation: {operation:?}");
         // A slow operation outlasts an election.
-        let is_slow = self.faults_enabled && self.rng.one_in(8);
-        let delay = self.random_delay(if is_slow { 8_000 } else { 300 });
+        let is_slow = self.faults_enabled && self.random.one_in(Stream::MoveOperations, 8);
+        let delay = self.random.delay(Stream::MoveOperations, if is_slow { 8_000 } else { 300 });
         match self.check_connections(leader, &operation) {
             Ok(()) => {
                 self.schedule(delay, Event::MoveOperation(leader, incarnation, Box::new(operation)))
@@ -90,18 +98,21 @@ impl World {
         let connected = self.check_connections(leader, operation);
         // A copy passes through the leader, which may notice the cancellation in time.
         let is_copy = matches!(operation.action, Action::Copy { .. });
-        let result =
-            if is_copy && (!is_alive || connected.is_err() || (is_late && self.rng.one_in(2))) {
-                Err(Failure::Interrupted)
-            } else if self.faults_enabled && self.rng.one_in(14) {
-                Err(Failure::Refused(
-                    operation.to,
-                    FailureKind::OutOfSpace,
-                    "no space left on device".to_owned(),
-                ))
-            } else {
-                self.transfer(operation)
-            };
+        let result = if is_copy
+            && (!is_alive
+                || connected.is_err()
+                || (is_late && self.random.one_in(Stream::MoveOperations, 2)))
+        {
+            Err(Failure::Interrupted)
+        } else if self.faults_enabled && self.random.one_in(Stream::MoveOperations, 14) {
+            Err(Failure::Refused(
+                operation.to,
+                FailureKind::OutOfSpace,
+                "no space left on device".to_owned(),
+            ))
+        } else {
+            self.transfer(operation)
+        };
         trace!(self.now, "{leader} ends {operation:?}: {result:?}");
         if result.is_ok() && is_late {
             self.count("late operations of volume moves");
@@ -109,12 +120,12 @@ impl World {
         if result.is_ok() && matches!(operation.action, Action::Copy { is_final: true, .. }) {
             self.moves.verified.insert(id);
         }
-        let is_lost = self.faults_enabled && self.rng.one_in(12);
+        let is_lost = self.faults_enabled && self.random.one_in(Stream::MoveOperations, 12);
         let result =
             if is_lost { Err(Failure::Disconnected(operation.to)) } else { connected.and(result) };
         let progress =
             (is_copy && result.is_ok()).then_some(Input::Progress { id, done: 1, total: 1 });
-        let delay = self.random_delay(5);
+        let delay = self.random.delay(Stream::MoveOperations, 5);
         for input in progress.into_iter().chain([Input::Finished { id, result }]) {
             self.schedule(
                 delay,

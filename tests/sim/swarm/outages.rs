@@ -9,6 +9,7 @@ use skep_model::service::Mode;
 
 use super::{Event, Scenario, World, workload};
 use crate::net::Partition;
+use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
 use crate::trace::trace;
 
@@ -74,8 +75,8 @@ impl Outage {
     /// Starts the outage, and returns how long to run until its cause has gone.
     fn inject(self, world: &mut World) -> Span {
         let hosts = world.machines.len();
-        let host = world.rng.below(hosts as u64) as usize;
-        let span = Span::from_secs(2) + world.random_delay(90_000);
+        let host = world.random.index(Stream::Outages, hosts);
+        let span = Span::from_secs(2) + world.random.delay(Stream::Outages, 90_000);
         match self {
             Self::DropOut => {
                 world.count("drop-outs");
@@ -92,7 +93,7 @@ impl Outage {
                 let span = Span::from_secs(10) + span + span;
                 world.links_down = true;
                 for host in 0..hosts {
-                    let delay = world.random_delay(PORT_DELAY_MAX.0 / 1_000);
+                    let delay = world.random.delay(Stream::Outages, PORT_DELAY_MAX.0 / 1_000);
                     world.cut_off(host, span + delay);
                 }
                 span
@@ -100,7 +101,7 @@ impl Outage {
             Self::PowerCut => {
                 world.count("power cuts");
                 for host in 0..hosts {
-                    let boot_time = world.random_delay(90_000);
+                    let boot_time = world.random.delay(Stream::Outages, 90_000);
                     world.crash(host, true, boot_time);
                 }
                 Span::from_secs(90)

@@ -12,6 +12,7 @@ use super::connections::Message as SessionMessage;
 use super::{Event, MachineEvent, World};
 use crate::disk::{Completion, Job};
 use crate::faults::{count, send_fail_point};
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// Maximum size of a message between managers, including its header.
@@ -252,14 +253,15 @@ impl World {
         {
             self.feed(machine, Input::Manager(mio::Input::Reachable { peer: to }));
         }
-        for span in self.net.deliver(&mut self.rng, machine, target).into_iter().flatten() {
+        let rng = self.random.generator(Stream::RaftLink { from: machine, to: target });
+        for span in self.net.deliver(rng, machine, target).into_iter().flatten() {
             self.schedule(span, Event::Peer(target, to, from, Box::new(message.clone())));
         }
     }
 
     pub(super) fn start_disk(&mut self, machine: usize) {
-        let (rng, now) = (&mut self.rng, self.now);
-        if let Some(duration) = self.machines[machine].disk.start(rng, now) {
+        let rng = self.random.generator(Stream::Disk(machine));
+        if let Some(duration) = self.machines[machine].disk.start(rng, self.now) {
             let incarnation = self.machines[machine].incarnation;
             self.schedule(duration, Event::Machine(machine, incarnation, MachineEvent::DiskDone));
         }
@@ -285,7 +287,7 @@ impl World {
                     self.step_manager(machine, mio::Input::Persisted { ticket });
                 }
                 Completion::Rejected(ticket) => {
-                    let wait = self.random_delay(50);
+                    let wait = self.random.delay(Stream::Disk(machine), 50);
                     self.schedule(
                         wait,
                         Event::Machine(machine, incarnation, MachineEvent::DiskRefused(ticket)),
@@ -320,10 +322,14 @@ impl World {
                 }
                 // Signals need no disk and have their own queue, so they never hang.
                 let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
-                let hangs = self.faults_enabled && !signal && self.rng.one_in(80);
+                let hangs = self.faults_enabled
+                    && !signal
+                    && self.random.one_in(Stream::Runtime(machine), 80);
                 // A longer hang would exceed the time within which an older copy has to stop.
                 let hang_millis = if self.scenario.accidents { 5_000 } else { 60_000 };
-                let wait = self.random_delay(if hangs { hang_millis } else { 50 });
+                let wait = self
+                    .random
+                    .delay(Stream::Runtime(machine), if hangs { hang_millis } else { 50 });
                 let event = MachineEvent::Action(task, Box::new(action), record);
                 self.schedule(wait, Event::Machine(machine, incarnation, event));
             }
@@ -332,10 +338,10 @@ impl World {
             wio::Output::Probe { task, probe } => self.start_probe(machine, task, &probe),
             wio::Output::Routes { generation, table, first_error: omitted } => {
                 assert_eq!(omitted, None);
-                let slow = self.faults_enabled && self.rng.one_in(20);
-                let wait = self.random_delay(if slow { 3_000 } else { 10 });
+                let slow = self.faults_enabled && self.random.one_in(Stream::Proxy(machine), 20);
+                let wait = self.random.delay(Stream::Proxy(machine), if slow { 3_000 } else { 10 });
                 // Simulate a port that another program has bound.
-                let refuses = self.faults_enabled && self.rng.one_in(30);
+                let refuses = self.faults_enabled && self.random.one_in(Stream::Proxy(machine), 30);
                 let refused = table.listeners().last().filter(|_| refuses);
                 let reason = "address already in use".to_owned();
                 let refused = refused.map(|it| wio::RefusedPort { key: it.key, reason });

@@ -20,9 +20,9 @@ use skep_model::standby::{Goal, StandbyCommand};
 use super::certificates::digest;
 use super::commands::Waiter;
 use super::joins::Caller;
-use super::machine::random_bytes;
 use super::{World, rotation};
 use crate::faults::count;
+use crate::random::random_bytes;
 use crate::trace::trace;
 
 /// Maximum number of steps for one event.

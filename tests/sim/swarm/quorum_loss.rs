@@ -8,7 +8,6 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, TaskId};
-use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
 use skep_logic::codec;
 use skep_logic::manager::Manager;
@@ -25,6 +24,7 @@ use super::volumes::volume_of;
 use super::{Event, World};
 use crate::faults::count;
 use crate::net::Partition;
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// Interval between user retries, and between checks of whether a host may return.
@@ -155,15 +155,15 @@ impl World {
         }
         let all: Vec<usize> =
             (0..self.machines.len()).filter(|n| self.machines[*n].is_manager).collect();
-        let survivor = all[below(&mut self.scenario_rng, all.len())];
+        let survivor = all[self.random.index(Stream::QuorumLoss, all.len())];
         let mut wait = Span(0);
-        if !self.scenario_rng.one_in(3) {
+        if !self.random.one_in(Stream::QuorumLoss, 3) {
             // The survivor misses what the others write from now on.
             self.last_partition_id += 1;
             self.net
                 .add_partition(self.last_partition_id, Partition::Halves { side: 1 << survivor });
             let lag_millis = if self.scenario.accidents { 60_000 } else { 8_000 };
-            wait = Span::from_millis(1 + self.scenario_rng.below(lag_millis));
+            wait = Span::from_millis(1 + self.random.below(Stream::QuorumLoss, lag_millis));
             self.schedule(wait, Event::Heal(self.last_partition_id));
         }
         self.schedule(wait, Event::QuorumLoss(Step::LoseQuorum(survivor)));
@@ -175,30 +175,31 @@ impl World {
         }
         let managers = (0..self.machines.len()).filter(|n| self.machines[*n].is_manager);
         let mut others: Vec<usize> = managers.filter(|n| *n != survivor).collect();
-        if others.len() > 3 && self.scenario_rng.one_in(2) {
-            others.remove(below(&mut self.scenario_rng, others.len()));
+        if others.len() > 3 && self.random.one_in(Stream::QuorumLoss, 2) {
+            others.remove(self.random.index(Stream::QuorumLoss, others.len()));
         }
         trace!(self.now, "{others:?} are lost, {survivor} survives");
         count(&mut self.counts, "quorums lost", 1);
         self.quorum_loss.stage = Stage::QuorumLost;
         self.quorum_loss.minority = self.manager_count().div_ceil(2) - 1;
         for machine in others {
-            let return_at = self.now + Span::from_millis(self.scenario_rng.below(60_000));
+            let return_at =
+                self.now + Span::from_millis(self.random.below(Stream::QuorumLoss, 60_000));
             self.quorum_loss.return_at.insert(machine, return_at);
-            let power_loss = !self.scenario_rng.one_in(4);
+            let power_loss = !self.random.one_in(Stream::QuorumLoss, 4);
             self.crash(machine, power_loss, RETRY_INTERVAL);
-            if power_loss && self.scenario_rng.one_in(4) {
+            if power_loss && self.random.one_in(Stream::QuorumLoss, 4) {
                 self.replace_machine(machine);
             }
         }
-        let wait = Span::from_millis(self.scenario_rng.below(20_000));
+        let wait = Span::from_millis(self.random.below(Stream::QuorumLoss, 20_000));
         self.schedule(wait, Event::QuorumLoss(Step::Force(survivor, 0)));
     }
 
     /// Has the user force a new cluster, after the scenario itself has stopped the other managers.
     pub(super) fn force_after_loss(&mut self, survivor: usize) {
         self.quorum_loss.stage = Stage::QuorumLost;
-        let wait = self.random_delay(20_000);
+        let wait = self.random.delay(Stream::QuorumLoss, 20_000);
         self.schedule(wait, Event::QuorumLoss(Step::Force(survivor, 0)));
     }
 
@@ -378,8 +379,4 @@ impl World {
         self.schedule(RETRY_INTERVAL, Event::Restart(machine));
         true
     }
-}
-
-fn below(rng: &mut Rng, bound: usize) -> usize {
-    usize::try_from(rng.below(bound as u64)).unwrap()
 }

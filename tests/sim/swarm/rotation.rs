@@ -10,8 +10,9 @@ use skep_model::security::validity::CERTIFICATE_LIFETIME;
 
 use super::World;
 use super::certificates::digest;
-use super::machine::{Machine, random_bytes};
+use super::machine::Machine;
 use crate::clock::WALL_START;
+use crate::random::{Stream, random_bytes};
 use crate::trace::trace;
 
 /// When the simulated release was built.
@@ -49,12 +50,17 @@ impl World {
     /// Rotates the CA, transfers the leadership, or sets a clock up to a day ahead. Together these
     /// give nodes certificates that are dated after the start of a later rotation.
     pub(super) fn rotation_command(&mut self) -> Option<Command> {
-        match self.rng.below(8) {
+        match self.random.below(Stream::RotationWorkload, 8) {
             0 | 1 => self.rotate_ca_command(),
             2 => Some(Command::Transfer { to: None }),
             3 => {
-                let machine = self.pick(&Vec::from_iter(0..self.machines.len()))?;
-                let wall = Wall(WALL_START + self.rng.below(Span::from_secs(86_400).0));
+                let machine = self
+                    .random
+                    .pick(Stream::RotationWorkload, &Vec::from_iter(0..self.machines.len()))?;
+                let wall = Wall(
+                    WALL_START
+                        + self.random.below(Stream::RotationWorkload, Span::from_secs(86_400).0),
+                );
                 self.machines[machine].clock.set_wall(self.now, wall);
                 None
             }
@@ -70,10 +76,11 @@ impl World {
         }
         let all = 0..self.machines.len();
         let managers: Vec<usize> = all.filter(|n| self.machines[*n].trust().is_some()).collect();
-        let machine = self.pick(&managers)?;
+        let machine = self.random.pick(Stream::RotationWorkload, &managers)?;
         let it = &self.machines[machine];
         let (record, store) = (it.trust()?, it.manager()?.store());
-        let (mut next, root) = (record.trust().clone(), random_bytes(&mut self.extra_rng).to_vec());
+        let mut next = record.trust().clone();
+        let root = random_bytes(self.random.generator(Stream::CaRoots)).to_vec();
         let now = record.base_time(it.clock.now(self.now).wall, store);
         next.start_rotation(root, Vec::new(), now).then(|| record.replace_with(&next).unwrap())
     }

@@ -11,6 +11,7 @@ use super::accidents::DiskImage;
 use super::certificates::Credentials;
 use super::reference::ReferenceState;
 use crate::disk::Disk;
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// The host of the sole manager.
@@ -47,7 +48,9 @@ impl World {
             return;
         }
         let Some(backup) = &self.accidents.backup else {
-            if self.machines.iter().all(|it| it.has_joined()) && self.scenario_rng.one_in(40) {
+            if self.machines.iter().all(|it| it.has_joined())
+                && self.random.one_in(Stream::StaleStore, 40)
+            {
                 self.take_backup(accident);
             }
             return;
@@ -83,7 +86,7 @@ impl World {
                 BackupContent::Image(Box::new((disk, self.take_image(MANAGER))))
             }
         };
-        let used_at = self.now + Span::from_secs(5 + self.scenario_rng.below(80));
+        let used_at = self.now + Span::from_secs(5 + self.random.below(Stream::StaleStore, 80));
         self.accidents.backup = Some(Backup { used_at, content });
     }
 
@@ -132,13 +135,13 @@ impl World {
         for machine in 0..self.machines.len() {
             if self.machines[machine].can_manage
                 || !self.faults_enabled
-                || self.scenario_rng.one_in(2)
+                || self.random.one_in(Stream::StaleStore, 2)
             {
                 continue;
             }
             self.count("late nodes");
-            let span = Span::from_secs(1 + self.scenario_rng.below(LATE_SECONDS_MAX));
-            if self.scenario_rng.one_in(2) {
+            let span = Span::from_secs(1 + self.random.below(Stream::StaleStore, LATE_SECONDS_MAX));
+            if self.random.one_in(Stream::StaleStore, 2) {
                 self.crash(machine, true, span);
             } else {
                 self.disconnect(machine, span);

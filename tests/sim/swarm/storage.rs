@@ -6,8 +6,8 @@ use skep_logic::node::io::{Input, StorageJob, StorageResult};
 use skep_logic::security::autolock;
 use skep_model::security::unlock_key::UnlockKey;
 
-use super::machine::random_bytes;
 use super::{Event, MachineEvent, World};
+use crate::random::{Stream, random_bytes};
 use crate::trace::trace;
 
 /// The key that a manager's files are encrypted with, and its version in the store.
@@ -19,7 +19,8 @@ pub(super) struct Seal {
 
 impl World {
     pub(super) fn random_unlock_key(&mut self, one_in: u64) -> Option<UnlockKey> {
-        self.extra_rng.one_in(one_in).then(|| UnlockKey(random_bytes(&mut self.extra_rng)))
+        let rng = self.random.generator(Stream::AutolockWorkload);
+        rng.one_in(one_in).then(|| UnlockKey(random_bytes(rng)))
     }
 
     /// The command that turns autolock on or off, or rotates its key.
@@ -32,8 +33,9 @@ impl World {
         trace!(self.now, "{machine} starts {job:?}");
         let running = self.machines[machine].process.storage_job.replace(job);
         assert!(running.is_none(), "invariant_one_storage_job_at_a_time: {machine}");
-        let is_slow = self.faults_enabled && self.rng.one_in(4);
-        let duration = self.random_delay(if is_slow { 5_000 } else { 300 });
+        let is_slow = self.faults_enabled && self.random.one_in(Stream::StorageJobs(machine), 4);
+        let duration =
+            self.random.delay(Stream::StorageJobs(machine), if is_slow { 5_000 } else { 300 });
         self.schedule_on(machine, duration, MachineEvent::StorageJobDone);
     }
 
@@ -42,7 +44,8 @@ impl World {
         let result = match it.process.storage_job.take().expect("a job runs") {
             StorageJob::CreateLog => {
                 assert!(it.disk.is_new(), "invariant_a_stopped_manager_loses_its_log: {machine}");
-                let manager = it.open_manager(&mut self.rng, self.now);
+                let manager =
+                    it.open_manager(self.random.generator(Stream::NodeSeed(machine)), self.now);
                 self.count("logs created");
                 StorageResult::LogCreated(Ok(Box::new(manager)))
             }

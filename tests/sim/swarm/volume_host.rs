@@ -10,6 +10,7 @@ use super::volume_disk::{DataWrite, Transfer};
 use super::volumes::{definition_of, image_owner, volumes_of};
 use super::{MachineEvent, World};
 use crate::faults::count;
+use crate::random::Stream;
 use crate::trace::trace;
 
 impl World {
@@ -89,7 +90,9 @@ impl World {
     /// description may arrive before or after the status of the task that caused it.
     pub(super) fn on_volumes_changed(&mut self, machine: usize) {
         if self.machines[machine].feature_level >= volume_copy::LEVEL {
-            let delay = skep_base::time::Span([0, 50, 20_000][self.extra_rng.below(3) as usize]);
+            let delay = skep_base::time::Span(
+                [0, 50, 20_000][self.random.index(Stream::VolumeReports(machine), 3)],
+            );
             self.schedule_on(machine, delay, MachineEvent::Describe);
         }
     }

@@ -19,6 +19,7 @@ use skep_model::service::{
 
 use super::data_user::VOLUMES;
 use super::{World, hardware, volumes};
+use crate::random::Stream;
 
 const IMAGES: [&str; 13] = [
     "run",
@@ -43,11 +44,6 @@ const JOB_IMAGES: [&str; 5] = ["exit-0-700", "exit-0-700", "exit-0-15000", "exit
 const SERVICES_MAX: usize = 6;
 
 impl World {
-    pub(super) fn pick<T: Clone>(&mut self, all: &[T]) -> Option<T> {
-        let at = usize::try_from(self.rng.below(all.len() as u64)).unwrap();
-        all.get(at).cloned()
-    }
-
     /// Picks a client's next command.
     pub(super) fn next_command(&mut self, client: usize) -> Option<Command> {
         if let Some(command) = self.script.pop_front() {
@@ -62,7 +58,7 @@ impl World {
             return self.cleanup_command(client);
         }
         let first = if client == 0 { self.retire_replaced_node() } else { None };
-        if first.is_some() && self.rng.one_in(2) {
+        if first.is_some() && self.random.one_in(Stream::Workload, 2) {
             return first;
         }
         if self.scenario.accidents {
@@ -77,38 +73,54 @@ impl World {
         if self.scenario.rotations {
             return self.rotation_command();
         }
-        if self.scenario.files && self.rng.one_in(4) {
+        if self.scenario.files && self.random.one_in(Stream::FilesWorkload, 4) {
             return Some(self.files_command());
         }
-        if self.scenario.moves && self.rng.one_in(3) {
+        if self.scenario.moves && self.random.one_in(Stream::MovesWorkload, 3) {
             return self.move_command();
         }
-        match self.extra_rng.below(50) {
+        self.general_command()
+    }
+
+    /// Picks any API operation.
+    fn general_command(&mut self) -> Option<Command> {
+        match self.random.below(Stream::Workload, 50) {
             0 => return self.rotate_ca_command(),
             1 => return Some(self.autolock_command()),
             _ => {}
         }
         let services: Vec<Arc<Service>> = self.reference.store.services().cloned().collect();
-        match self.rng.below(24) {
+        match self.random.below(Stream::Workload, 24) {
             0..=4 if services.len() < SERVICES_MAX => Some(self.create_service()),
-            0..=7 => self.pick(&services).map(|it| self.scale_service(&it)),
-            8..=10 => self.pick(&services).map(|it| self.change_service(&it)),
-            11 => self.pick(&services).map(|it| Command::UpdateService {
+            0..=7 => {
+                self.random.pick(Stream::Workload, &services).map(|it| self.scale_service(&it))
+            }
+            8..=10 => {
+                self.random.pick(Stream::Workload, &services).map(|it| self.change_service(&it))
+            }
+            11 => self.random.pick(Stream::Workload, &services).map(|it| Command::UpdateService {
                 id: it.id,
                 version: it.meta.version,
                 spec: None,
             }),
-            12 => self.pick(&services).map(|it| Command::RemoveService { id: it.id }),
+            12 => self
+                .random
+                .pick(Stream::Workload, &services)
+                .map(|it| Command::RemoveService { id: it.id }),
             13 => self.change_resource(),
             14 | 15 => Some(Command::Read),
             16 | 17 => self.update_node(),
             18 => self.change_role(),
             19 => {
                 let any = self.machines.iter().map(|it| it.id).collect::<Vec<_>>();
-                let to = if self.rng.one_in(2) { self.pick(&any) } else { None };
+                let to = if self.random.one_in(Stream::Workload, 2) {
+                    self.random.pick(Stream::Workload, &any)
+                } else {
+                    None
+                };
                 Some(Command::Transfer { to })
             }
-            20 if self.rng.one_in(3) => self.label_payload(),
+            20 if self.random.one_in(Stream::Workload, 3) => self.label_payload(),
             20 => Some(self.create_payload()),
             21 => self.remove_payload(),
             22 => self.change_history(),
@@ -118,22 +130,29 @@ impl World {
 
     fn image(&mut self, mode: Mode) -> &'static str {
         let images: &[&'static str] = if mode.is_job() { &JOB_IMAGES } else { &IMAGES };
-        self.pick(images).unwrap_or("run")
+        self.random.pick(Stream::ServiceSpecs, images).unwrap_or("run")
     }
 
     fn create_service(&mut self) -> Command {
-        let number = self.rng.below(2 * SERVICES_MAX as u64);
-        let mode = match self.rng.below(16) {
+        let number = self.random.below(Stream::ServiceSpecs, 2 * SERVICES_MAX as u64);
+        let mode = match self.random.below(Stream::ServiceSpecs, 16) {
             0..=3 => Mode::Global,
             4 => Mode::GlobalJob,
             5 | 6 => {
-                let total = 1 + self.rng.below(5);
-                Mode::ReplicatedJob { max_concurrent: 1 + self.rng.below(total), total }
+                let total = 1 + self.random.below(Stream::ServiceSpecs, 5);
+                Mode::ReplicatedJob {
+                    max_concurrent: 1 + self.random.below(Stream::ServiceSpecs, total),
+                    total,
+                }
             }
-            _ => Mode::Replicated { replicas: 1 + self.rng.below(4) },
+            _ => Mode::Replicated { replicas: 1 + self.random.below(Stream::ServiceSpecs, 4) },
         };
         let image = self.image(mode);
-        let port = if self.rng.one_in(3) { 8_000 + u16::try_from(number).unwrap() } else { 0 };
+        let port = if self.random.one_in(Stream::ServiceSpecs, 3) {
+            8_000 + u16::try_from(number).unwrap()
+        } else {
+            0
+        };
         let mut spec = spec(&format!("s{number}"), image, mode, port);
         spec.task.networks = self.attached();
         if self.scenario.files {
@@ -145,67 +164,74 @@ impl World {
             // With one replica, the task borrows its virtual IP.
             spec.task.container.labels.extend(volumes::compose_labels());
         }
-        if self.rng.one_in(4) {
+        if self.random.one_in(Stream::ServiceSpecs, 4) {
             spec.endpoint.ports.iter_mut().for_each(|port| port.mode = PublishMode::Host);
         }
-        // Avoids a random draw, so that existing seeds keep their runs.
         if spec.endpoint.ports.is_empty() && self.requests.is_multiple_of(3) {
             spec.endpoint.mode = EndpointMode::Dnsrr;
         }
         // The rebalancing checks expect an even spread per node, not per zone.
-        if self.extra_rng.one_in(3) && !self.scenario.rebalance {
+        if self.random.one_in(Stream::ServiceSpecs, 3) && !self.scenario.rebalance {
             spec.task.placement.spread = vec!["node.labels.zone".to_owned()];
         }
-        if self.extra_rng.one_in(3) {
+        if self.random.one_in(Stream::ServiceSpecs, 3) {
             // This reservation always fits, unless removed tasks are still counted.
             (spec.task.resources.reserve_memory_bytes, spec.task.resources.reserve_nano_cpus) =
                 (64 << 20, 60_000_000);
         }
-        if self.rng.one_in(5) {
-            let zone = self.rng.below(3);
+        if self.random.one_in(Stream::ServiceSpecs, 5) {
+            let zone = self.random.below(Stream::ServiceSpecs, 3);
             spec.task.placement.constraints = vec![format!("node.labels.zone==z{zone}")];
         }
         if mode.is_job() {
             spec.task.restart.condition = RestartCondition::OnFailure;
             return Command::CreateService { spec: Box::new(spec.validate().unwrap()) };
         }
-        if self.rng.one_in(3) {
+        if self.random.one_in(Stream::ServiceSpecs, 3) {
             spec.task.on_disconnect = OnDisconnect::Stop;
         }
-        let order =
-            if self.rng.one_in(4) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
+        self.choose_update_configs(&mut spec);
+        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
+    }
+
+    fn choose_update_configs(&mut self, spec: &mut ServiceSpec) {
+        let order = if self.random.one_in(Stream::ServiceSpecs, 4) {
+            UpdateOrder::StartFirst
+        } else {
+            UpdateOrder::StopFirst
+        };
         let on_failure = [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback]
-            [usize::try_from(self.rng.below(3)).unwrap()];
+            [self.random.index(Stream::ServiceSpecs, 3)];
         spec.update = Some(UpdateConfig {
-            parallelism: self.rng.below(3),
+            parallelism: self.random.below(Stream::ServiceSpecs, 3),
             order,
             on_failure,
             ..UpdateConfig::default()
         });
-        if self.extra_rng.one_in(3) {
+        if self.random.one_in(Stream::ServiceSpecs, 3) {
             let on_failure = [FailureAction::Pause, FailureAction::Continue]
-                [usize::from(self.extra_rng.one_in(2))];
-            let (parallelism, order) = (self.extra_rng.below(3), UpdateOrder::StopFirst);
+                [usize::from(self.random.one_in(Stream::ServiceSpecs, 2))];
+            let parallelism = self.random.below(Stream::ServiceSpecs, 3);
+            let order = UpdateOrder::StopFirst;
             let rollback = UpdateConfig { parallelism, order, on_failure, ..Default::default() };
             spec.rollback = Some(rollback);
         }
-        Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
     }
 
-    /// Changes the task history limit without a random draw, so that existing seeds keep their
-    /// runs.
+    /// Changes the task history limit, and whether tasks are rebalanced.
     fn change_history(&mut self) -> Option<Command> {
         let cluster = self.reference.store.cluster()?;
         let mut spec = cluster.spec();
         spec.task_history_limit = i64::try_from(self.requests % 7).unwrap() - 1;
         let version = cluster.meta.version;
-        spec.rebalance = self.scenario.rebalance && !self.scenario_rng.one_in(4);
+        spec.rebalance = self.scenario.rebalance && !self.random.one_in(Stream::Workload, 4);
         Some(Command::UpdateCluster { version, spec: Box::new(spec) })
     }
 
     /// Scales, restarts, stops or starts a service.
     fn scale_service(&mut self, service: &Service) -> Command {
-        let replicas = self.rng.below(6).min(volumes::replicas_max(&service.spec));
+        let replicas =
+            self.random.below(Stream::ServiceSpecs, 6).min(volumes::replicas_max(&service.spec));
         update(service, |spec| {
             if spec.stopped || service.meta.version.is_multiple_of(4) {
                 spec.stopped = !spec.stopped;
@@ -219,10 +245,10 @@ impl World {
 
     fn change_service(&mut self, service: &Service) -> Command {
         let image = self.image(service.spec.mode);
-        let force = self.rng.one_in(2);
+        let force = self.random.one_in(Stream::ServiceSpecs, 2);
         let networks = self.attached();
-        let zone = format!("node.labels.zone==z{}", self.scenario_rng.below(3));
-        let placement_change = self.scenario_rng.below(6);
+        let zone = format!("node.labels.zone==z{}", self.random.below(Stream::ServiceSpecs, 3));
+        let placement_change = self.random.below(Stream::ServiceSpecs, 6);
         let mode = service.spec.mode;
         let mut container = service.spec.task.container.clone();
         if self.scenario.files {
@@ -253,16 +279,17 @@ impl World {
 
     fn random_node(&mut self) -> Option<Arc<Node>> {
         let nodes: Vec<Arc<Node>> = self.reference.store.nodes().cloned().collect();
-        self.pick(&nodes)
+        self.random.pick(Stream::Workload, &nodes)
     }
 
     pub(super) fn update_node(&mut self) -> Option<Command> {
         let node = self.random_node()?;
         let availability = [Availability::Active, Availability::Pause, Availability::Drain]
-            [usize::try_from(self.rng.below(3)).unwrap()];
+            [self.random.index(Stream::Workload, 3)];
         let mut spec = node.spec.clone();
         spec.availability = availability;
-        spec.labels.insert("zone".to_owned(), format!("z{}", self.rng.below(3)));
+        spec.labels
+            .insert("zone".to_owned(), format!("z{}", self.random.below(Stream::Workload, 3)));
         Some(Command::UpdateNode { id: node.id, version: node.meta.version, spec })
     }
 
@@ -315,23 +342,30 @@ impl World {
 
     /// Creates a network, possibly with a previously used subnet, or removes one.
     fn change_networks(&mut self) -> Option<Command> {
-        if self.rng.one_in(2) {
+        if self.random.one_in(Stream::Workload, 2) {
             let networks = self.networks();
-            return self.pick(&networks).map(|id| Command::RemoveNetwork { id });
+            return self
+                .random
+                .pick(Stream::Workload, &networks)
+                .map(|id| Command::RemoveNetwork { id });
         }
-        let name = format!("n{}", self.rng.below(3));
-        let subnet = self.rng.one_in(2).then(|| "10.5.0.0/24".parse().unwrap());
+        let name = format!("n{}", self.random.below(Stream::Workload, 3));
+        let subnet =
+            self.random.one_in(Stream::Workload, 2).then(|| "10.5.0.0/24".parse().unwrap());
         let spec = NetworkSpec { name, subnet, ..NetworkSpec::default() };
         Some(Command::CreateNetwork(Box::new(spec)))
     }
 
     /// Sets, replaces or removes a resource.
     fn change_resource(&mut self) -> Option<Command> {
-        let (kind, name) = ("note".to_owned(), format!("r{}", self.rng.below(2)));
+        let (kind, name) =
+            ("note".to_owned(), format!("r{}", self.random.below(Stream::Workload, 2)));
         let payload = vec![u8::try_from(self.requests % 200).unwrap()];
         match self.reference.store.resource_named(&kind, &name) {
-            Some(old) if self.rng.one_in(3) => Some(Command::RemoveResource { id: old.id }),
-            Some(old) if self.rng.one_in(2) => {
+            Some(old) if self.random.one_in(Stream::Workload, 3) => {
+                Some(Command::RemoveResource { id: old.id })
+            }
+            Some(old) if self.random.one_in(Stream::Workload, 2) => {
                 let version = old.meta.version;
                 Some(Command::ReplaceResource { kind, name, version, payload })
             }
@@ -344,17 +378,17 @@ impl World {
         let labels = BTreeMap::from([("at".to_owned(), self.requests.to_string())]);
         let secrets: Vec<_> =
             self.reference.store.secrets().map(|it| (it.id, it.meta.version)).collect();
-        if let Some((id, version)) = self.pick(&secrets) {
+        if let Some((id, version)) = self.random.pick(Stream::Workload, &secrets) {
             return Some(Command::LabelSecret { id, version, labels });
         }
         let configs: Vec<_> =
             self.reference.store.configs().map(|it| (it.id, it.meta.version)).collect();
-        let config = self.pick(&configs);
+        let config = self.random.pick(Stream::Workload, &configs);
         config.map(|(id, version)| Command::LabelConfig { id, version, labels })
     }
 
     fn create_payload(&mut self) -> Command {
-        let name = format!("p{}", self.rng.below(4));
+        let name = format!("p{}", self.random.below(Stream::Workload, 4));
         let payload = Box::new(Payload {
             data: if self.scenario.files { name.clone().into_bytes() } else { vec![1; 10] },
             name,
@@ -362,7 +396,7 @@ impl World {
             templating: false,
             as_written: Default::default(),
         });
-        if self.rng.one_in(2) {
+        if self.random.one_in(Stream::Workload, 2) {
             Command::CreateSecret(payload)
         } else {
             Command::CreateConfig(payload)
@@ -372,10 +406,10 @@ impl World {
     fn remove_payload(&mut self) -> Option<Command> {
         let secrets: Vec<_> = self.reference.store.secrets().map(|it| it.id).collect();
         let configs: Vec<_> = self.reference.store.configs().map(|it| it.id).collect();
-        if self.rng.one_in(2) {
-            self.pick(&secrets).map(|id| Command::RemoveSecret { id })
+        if self.random.one_in(Stream::Workload, 2) {
+            self.random.pick(Stream::Workload, &secrets).map(|id| Command::RemoveSecret { id })
         } else {
-            self.pick(&configs).map(|id| Command::RemoveConfig { id })
+            self.random.pick(Stream::Workload, &configs).map(|id| Command::RemoveConfig { id })
         }
     }
 
@@ -413,7 +447,7 @@ impl World {
         if !self.removing && self.scenario.accidents {
             // One volume's deploy may be refused until another volume has had its remedy.
             let mut names = VOLUMES;
-            names.rotate_left(self.rng.below(VOLUMES.len() as u64) as usize);
+            names.rotate_left(self.random.index(Stream::DataWorkload, VOLUMES.len()));
             return names.iter().find_map(|name| self.remedy_command(name));
         }
         if !self.removing {

@@ -9,6 +9,7 @@ use skep_model::standby::{Goal, Settings, Standby, StandbyCommand};
 
 use super::GROUPS;
 use crate::net::Partition;
+use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
 use crate::swarm::workload::spec;
 use crate::swarm::{Event, Scenario, World, volumes};
@@ -108,7 +109,7 @@ impl World {
     /// The other manager does not boot after a power cut, and the switch boots late.
     fn boot_holder_alone(&mut self, delay: Option<Span>) {
         let (_, holder, other) = self.roles();
-        let without_link = self.random_delay(60_000);
+        let without_link = self.random.delay(Stream::Outages, 60_000);
         self.crash(holder, true, Span(1));
         self.crash(other, true, without_link + DELAY + DELAY + DELAY);
         self.links_down = true;
@@ -130,13 +131,14 @@ impl World {
     /// Each node then boots alone in turn. [`super::invariants`] checks whatever they start.
     fn cut_power_in_a_promotion(&mut self) {
         let (record, holder, other) = self.roles();
-        let goal = if self.rng.one_in(2) { Goal::Promotion } else { Goal::Switchover };
+        let goal =
+            if self.random.one_in(Stream::Outages, 2) { Goal::Promotion } else { Goal::Switchover };
         self.script.push_back(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
         let end = self.now + Span::from_secs(5);
         while self.roles().0.step == record.step && self.now < end {
             self.pass(Span::from_millis(1));
         }
-        let span = self.random_delay(1_000);
+        let span = self.random.delay(Stream::Outages, 1_000);
         self.pass(span);
         if self.roles().0.phase.blocks_tasks() {
             self.count("boots with a promotion in the log");

@@ -10,6 +10,7 @@ use skep_model::standby::NodeAction;
 use skep_model::volume_copy::Stamp;
 
 use super::invariants::Progress;
+use crate::random::Stream;
 use crate::swarm::World;
 use crate::swarm::volume_disk::{DataWrite, VolumeDisk};
 
@@ -228,12 +229,12 @@ impl World {
 
     /// Sometimes ends a request early, with or without a power loss.
     pub(super) fn stop_between_volumes(&mut self, node: NodeId) -> Result<(), Failure> {
-        if !self.faults_enabled || !self.rng.one_in(5) {
+        if !self.faults_enabled || !self.random.one_in(Stream::StandbyOperations, 5) {
             return Ok(());
         }
         self.count("stops between volumes");
-        if self.rng.one_in(2) {
-            let downtime = self.random_delay(15_000);
+        if self.random.one_in(Stream::StandbyOperations, 2) {
+            let downtime = self.random.delay(Stream::StandbyOperations, 15_000);
             self.crash(self.transfer_host(node)?, true, downtime);
         }
         Err(Failure::Disconnected(node))

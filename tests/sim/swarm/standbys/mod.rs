@@ -24,6 +24,7 @@ use skep_base::time::{Span, Time};
 
 use super::{Event, World};
 use crate::net::Partition;
+use crate::random::Stream;
 use crate::trace::trace;
 
 /// The scenario fails if no seed has one of these.
@@ -101,24 +102,32 @@ impl World {
         for machine in 0..self.machines.len() {
             let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
             tasks.into_iter().for_each(|task| self.write_group(machine, task));
-            if self.rng.one_in(60) {
+            if self.random.one_in(Stream::Outages, 60) {
                 self.add_stale_files(machine, GROUPS[0][0]);
             }
         }
-        if self.rng.one_in(25) {
+        if self.random.one_in(Stream::Outages, 25) {
             self.start_outage();
         }
     }
 
     /// Makes a holder or a standby fail. Most planned faults are too short for a failover.
     fn start_outage(&mut self) {
-        let Some(record) = self.pick(&self.reference.store.standbys()) else { return };
-        let node = if self.rng.one_in(3) { record.node } else { record.copied.holder };
+        let Some(record) = self.random.pick(Stream::Outages, &self.reference.store.standbys())
+        else {
+            return;
+        };
+        let node =
+            if self.random.one_in(Stream::Outages, 3) { record.node } else { record.copied.holder };
         let Some(machine) = self.machine_index(node) else { return };
-        let span = self.random_delay(45_000);
+        let span = self.random.delay(Stream::Outages, 45_000);
         // Only a task without a lease tries to resume on a holder that boots without a leader.
         let may_resume = node == record.copied.holder && record.settings.failover_after.is_none();
-        match if may_resume && !self.rng.one_in(4) { 1 } else { self.rng.below(4) } {
+        match if may_resume && !self.random.one_in(Stream::Outages, 4) {
+            1
+        } else {
+            self.random.below(Stream::Outages, 4)
+        } {
             0 => {
                 let time = self.standbys.read_only.entry(node).or_insert(self.now..self.now + span);
                 trace!(self.now, "{machine} is read-only during {time:?}");
@@ -129,7 +138,9 @@ impl World {
                 let partition = Partition::Halves { side: 1 << machine };
                 self.net.add_partition(self.last_partition_id, partition);
                 self.schedule(span, Event::Heal(self.last_partition_id));
-                if self.rng.one_in(2) || (may_resume && self.rng.one_in(2)) {
+                if self.random.one_in(Stream::Outages, 2)
+                    || (may_resume && self.random.one_in(Stream::Outages, 2))
+                {
                     self.crash(machine, true, Span(span.0 / 2));
                 }
             }

@@ -11,6 +11,7 @@ use skep_logic::volume_moves::io::Failure;
 use skep_model::standby::Summary;
 
 use super::hosts::Point;
+use crate::random::Stream;
 use crate::swarm::{Event, MachineEvent, World};
 use crate::trace::trace;
 
@@ -67,13 +68,15 @@ impl World {
         let has_more_work = is_comparing && !pause.0.is_multiple_of(4);
         let summary = Summary { pause, has_more_work, ..Summary::default() };
         trace!(self.now, "{leader} ends {operation:?}: {result:?}");
-        let result = if self.faults_enabled && self.rng.one_in(20) {
+        let result = if self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 20) {
             Err(Failure::Disconnected(operation.standby))
         } else {
             self.reach_daemons(leader, &operation).and(result).map(|()| summary)
         };
-        let (event, delay) =
-            (MachineEvent::StandbyResult(operation.id, Box::new(result)), self.random_delay(5));
+        let (event, delay) = (
+            MachineEvent::StandbyResult(operation.id, Box::new(result)),
+            self.random.delay(Stream::StandbyOperations, 5),
+        );
         self.schedule(delay, Event::Machine(leader, incarnation, event));
     }
 
@@ -89,12 +92,12 @@ impl World {
 
     /// A slow step outlasts an election.
     fn step_time(&mut self, action: &Action) -> Span {
-        let is_slow = self.faults_enabled && self.rng.one_in(20);
+        let is_slow = self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 20);
         let usual = match action {
             Action::Round(_) => self.standbys.stall_millis_max.unwrap_or(150),
             _ => 150,
         };
-        self.random_delay(if is_slow { 5_000 } else { usual })
+        self.random.delay(Stream::StandbyOperations, if is_slow { 5_000 } else { usual })
     }
 
     fn perform_call(&mut self, call: &mut Call) -> Result<(), Failure> {
@@ -103,8 +106,9 @@ impl World {
         let is_cancelled = self.standbys.running[&(call.leader, call.incarnation, operation.id)];
         let is_broken = self.machines[call.leader].incarnation != call.incarnation
             || self.reach_daemons(call.leader, operation) != call.daemons
-            || (is_cancelled && (captured.is_none() || self.rng.one_in(2)))
-            || (self.faults_enabled && self.rng.one_in(20));
+            || (is_cancelled
+                && (captured.is_none() || self.random.one_in(Stream::StandbyOperations, 2)))
+            || (self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 20));
         match (&operation.action, captured) {
             (Action::Round(_), Some(_)) if is_broken => {
                 self.count("interrupted rounds");

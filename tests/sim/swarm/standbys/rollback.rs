@@ -8,6 +8,7 @@ use skep_model::standby::{PromotionKind, Standby};
 use skep_model::volume_copy::Stamp;
 
 use super::hosts::require;
+use crate::random::Stream;
 use crate::swarm::World;
 
 /// Both by the step of their phase `Publishing`.
@@ -38,7 +39,7 @@ impl World {
         let is_broken = self.standbys.switchovers.publishing.contains_key(&operation.step)
             && operation.step % 8 == position as u64
             && self.reference.store.node(operation.holder).is_some();
-        let fails_briefly = self.faults_enabled && self.rng.one_in(6);
+        let fails_briefly = self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 6);
         require(!is_broken && !fails_briefly, operation.standby, "the disk does not take the files")
     }
 

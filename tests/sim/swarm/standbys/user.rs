@@ -8,6 +8,7 @@ use skep_model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyComm
 use skep_model::volume_move::MoveCommand;
 
 use super::{GROUPS, group_of};
+use crate::random::Stream;
 use crate::swarm::workload::spec;
 use crate::swarm::{World, volumes};
 
@@ -16,17 +17,19 @@ const SERVICES: [(&str, usize); 3] = [("db", 0), ("indexer", 0), ("web", 1)];
 
 impl World {
     pub(in crate::swarm) fn standby_command(&mut self) -> Option<Command> {
-        let (name, group) = self.pick(&SERVICES)?;
+        let (name, group) = self.random.pick(Stream::StandbyWorkload, &SERVICES)?;
         let store = &self.reference.store;
         let service = store.services().find(|it| it.spec.name.as_str() == name).cloned();
         let Some(service) = service else { return self.deploy_group(group, None) };
         let mut records = store.standbys();
         records.retain(|it| group_of(&it.name) == group);
-        let Some(record) = self.pick(&records) else { return self.add_standby(group) };
+        let Some(record) = self.random.pick(Stream::StandbyWorkload, &records) else {
+            return self.add_standby(group);
+        };
         let begin = |goal| Some(Command::Standby(StandbyCommand::Begin { id: record.id, goal }));
         let is_holder_connected = self.is_holder_connected(&record);
         let has_grown = self.uncopied_data(&record).is_some();
-        match self.rng.below(40) {
+        match self.random.below(Stream::StandbyWorkload, 40) {
             // The next round copies the new data, so this state is too short for a random choice.
             _ if has_grown && record.copied.freshness != Freshness::Incomplete => {
                 self.count("promotions of a group that has grown");
@@ -45,10 +48,12 @@ impl World {
                 Some(Command::Standby(StandbyCommand::PromoteDamaged { id: record.id }))
             }
             6 => begin(Goal::Promotion),
-            7 | 8 => begin(Goal::Restore(self.rng.below(12))),
+            7 | 8 => begin(Goal::Restore(self.random.below(Stream::StandbyWorkload, 12))),
             9 | 10 => self.move_command(),
             11 | 12 => self.deploy_group(group, Some(name)),
-            13 if self.rng.one_in(3) => Some(Command::RemoveService { id: service.id }),
+            13 if self.random.one_in(Stream::StandbyWorkload, 3) => {
+                Some(Command::RemoveService { id: service.id })
+            }
             13 => self.down(GROUPS[group][0]),
             14 => Some(Command::Transfer { to: None }),
             15..=30 if !is_holder_connected && record.settings.failover_after.is_none() => {
@@ -86,9 +91,9 @@ impl World {
 
     /// Most delays are short enough for a failover. The others give leases that outlast an outage.
     fn random_failover_delay(&mut self) -> Option<Span> {
-        let range = if self.rng.one_in(3) { 40 } else { 8 };
-        let delay = Span::from_secs(10 + self.rng.below(range));
-        (!self.rng.one_in(4)).then_some(delay)
+        let range = if self.random.one_in(Stream::StandbyWorkload, 3) { 40 } else { 8 };
+        let delay = Span::from_secs(10 + self.random.below(Stream::StandbyWorkload, range));
+        (!self.random.one_in(Stream::StandbyWorkload, 4)).then_some(delay)
     }
 
     /// Deploys all services of a group, one of them perhaps with another image.
@@ -108,16 +113,17 @@ impl World {
 
     fn writer_spec(&mut self, name: &str, group: usize) -> ServiceSpec {
         // Only a task that ignores its stop signal runs until the end of its lease.
-        let image = if self.rng.one_in(2) { "stubborn" } else { "run" };
+        let image = if self.random.one_in(Stream::StandbyWorkload, 2) { "stubborn" } else { "run" };
         let mut spec = spec(name, image, Mode::Replicated { replicas: 1 }, 0);
         let graces = [None, Some(1), Some(3), Some(15)];
-        spec.task.container.stop_grace = self.pick(&graces).flatten().map(Span::from_secs);
+        spec.task.container.stop_grace =
+            self.random.pick(Stream::StandbyWorkload, &graces).flatten().map(Span::from_secs);
         GROUPS[group].iter().for_each(|data| volumes::add_data(&mut spec, data));
         // The first member of a group must not decide alone where the group can run.
         if name != "db" {
             self.add_requirement(&mut spec.task, group);
         }
-        if self.rng.one_in(6) {
+        if self.random.one_in(Stream::StandbyWorkload, 6) {
             spec.task.on_disconnect = OnDisconnect::Stop;
         }
         spec
@@ -126,15 +132,20 @@ impl World {
     /// Adds a standby, or changes the settings of the existing ones.
     fn add_standby(&mut self, group: usize) -> Option<Command> {
         let nodes = Vec::from_iter(self.machines.iter().map(|it| it.id));
-        let interval = 1 + self.rng.below(4);
+        let interval = 1 + self.random.below(Stream::StandbyWorkload, 4);
         let settings = Settings {
             interval: Span::from_secs(interval),
             failover_after: self.random_failover_delay(),
-            max_age: Some(Span::from_secs(interval * (2 + self.rng.below(6)) + 2)),
+            max_age: Some(Span::from_secs(
+                interval * (2 + self.random.below(Stream::StandbyWorkload, 6)) + 2,
+            )),
             ..Settings::default()
         };
-        let name = self.pick(GROUPS[group])?.to_owned();
-        let node = self.pick(&nodes).filter(|_| !self.rng.one_in(4));
+        let name = self.random.pick(Stream::StandbyWorkload, GROUPS[group])?.to_owned();
+        let node = self
+            .random
+            .pick(Stream::StandbyWorkload, &nodes)
+            .filter(|_| !self.random.one_in(Stream::StandbyWorkload, 4));
         Some(Command::Standby(StandbyCommand::Add {
             name,
             node,
