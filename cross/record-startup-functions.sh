@@ -7,13 +7,9 @@
 set -euo pipefail
 [ $# = 1 ] || { echo "usage: $0 BINARY_WITH_SYMBOLS" >&2 && exit 2; }
 skep=$(realpath "$1")
-top=$(cd "$(dirname "$0")/.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/node.sh
-. tests/lib/swarm.sh
-need_root cross/record-startup-functions.sh
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl busybox:busybox-static llvm-nm:llvm jq:jq
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../tests/lib/nodes.sh"
+need_packages llvm-nm:llvm
 
 work=$(mktemp -d)
 cat >"$work/skep" <<WRAPPER
@@ -33,7 +29,7 @@ end_group() {
 
 has_stopped() { [ -z "$(api_of 1 /_ping)" ] && flock --nonblock "$swarm_dir/1/data/lock" true; }
 
-swarm_start "$work/skep" 2
+start_nodes 2 "$work/skep"
 on 1 init --advertise-addr 10.9.1.1 >/dev/null
 swarm_ready 1
 busybox_archive "$work/busybox.tar" busybox:local
@@ -55,6 +51,6 @@ swarm_ready 2
 on 1 service scale web=2 >/dev/null
 end_group
 awk '!seen[$0]++' "$work/groups" >cross/startup-functions.txt
-swarm_stop
+stop_nodes
 rm -r "$work"
 say "cross/startup-functions.txt lists $(wc -l <cross/startup-functions.txt) functions"

@@ -4,16 +4,11 @@
 # registry has for both.
 #   usage: sudo tests/hybrid.sh     after cross/build.sh x86_64 aarch64; HERE and THERE name other binaries
 set -euo pipefail
-top=$(cd "$(dirname "$0")/.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/lib/nodes.sh"
 . tests/lib/machine.sh
-. tests/lib/node.sh
-. tests/lib/swarm.sh
 
-need_root tests/hybrid.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl jq:jq skopeo:skopeo \
-  docker-registry:docker-registry
+need_packages skopeo:skopeo docker-registry:docker-registry
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 here=${HERE:-$top/dist/skep-$version-x86_64} there=${THERE:-$top/dist/skep-$version-aarch64}
 [ -x "$here" ] && [ -x "$there" ] || die "first run: cross/build.sh x86_64 aarch64"
@@ -29,7 +24,7 @@ failed() {
 cleanup() {
   [ -z "$qemu" ] || kill -9 "$qemu" 2>/dev/null || :
   [ -z "$registry" ] || kill "$registry" 2>/dev/null || :
-  swarm_stop
+  stop_nodes
   rm -rf "$work"
 }
 
@@ -53,8 +48,10 @@ until_runs() {
   done
 }
 
+# Commands that wait for the emulated worker can take minutes.
+cli_timeout=
 swarm_options=(--insecure-registry 10.9.1.1:5000)
-swarm_start "$here" 1
+start_nodes 1 "$here"
 trap cleanup EXIT
 swarm_init
 {

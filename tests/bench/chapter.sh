@@ -9,14 +9,13 @@
 #   AB_ROUNDS=5   rounds of the first part       ROUNDS=30   of the second      KILLS=10   of the third
 #   CPUS=0.05     what a task may use            SKEP=path skips the release build
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
-. "$top/tests/lib/swarm.sh"
-need_root tests/bench/chapter.sh
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq ab:apache2-utils
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
+need_packages ab:apache2-utils
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
+# The measured times must not include the start of `timeout`.
+cli_timeout=
 at=10.9.1.1:8080
 
 client() { ip netns exec "${swarm_ns}b" "$@"; }
@@ -32,7 +31,7 @@ wait_for() {
   done
 }
 
-swarm_start "$skep" 3
+start_nodes 3 "$skep"
 swarm_init worker worker
 ip -n "${swarm_ns}b" addr add 10.9.1.200/24 dev br0
 on 1 service create -q -d --name web -p 8080:80 --limit-cpu "${CPUS:-0.05}" --stop-signal KILL skep/hello >/dev/null

@@ -3,23 +3,21 @@
 # run; then the fsyncs of one create. Fails if the median difference or the fsyncs miss their budgets.
 #   usage: sudo tests/bench/create.sh [ROUNDS]     (default 30; SKEP=path skips the release build)
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . "$top/tests/lib/budgets.sh"
 rounds=${1:-30}
-need_root tests/bench/create.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static strace:strace curl:curl jq:jq
+need_packages strace:strace
 need_rust
 skep=${SKEP:-$(release_binary)}
 
-node_start "$skep"
+start_single_node "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
 
 micros() { printf '%s' "${EPOCHREALTIME/./}"; }
-task_of() { api "/tasks?filters=%7B%22service%22%3A%5B%22$1%22%5D%7D"; }
+task_of() { api_of 1 "/tasks?filters=%7B%22service%22%3A%5B%22$1%22%5D%7D"; }
 
 # Waits until the service's task runs; prints the microseconds from $2 to the time it got there.
 running_after() {
@@ -37,7 +35,7 @@ running_after() {
 # Waits until only the first service's task is left.
 only_first() {
   local deadline=$((SECONDS + 30))
-  until [ "$(api /tasks | jq length)" = 1 ]; do
+  until [ "$(api_of 1 /tasks | jq length)" = 1 ]; do
     [ $SECONDS -lt $deadline ] || die "tasks of removed services stay"
     sleep 0.1
   done

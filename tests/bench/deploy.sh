@@ -5,22 +5,18 @@
 # time, or 12 times the daemon's CPU time. Also measures an unchanged deploy and `stack rm`.
 #   usage: sudo tests/bench/deploy.sh [ROUNDS]   (default 5; SKEP=path skips the release build)
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-# shellcheck source=tests/lib/tools.sh
-. "$top/tests/lib/tools.sh"
-# shellcheck source=tests/lib/node.sh
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 # shellcheck source=tests/lib/budgets.sh
 . "$top/tests/lib/budgets.sh"
 rounds=${1:-5}
 small=30
 large=300
-need_root tests/bench/deploy.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl jq:jq python3:python3 pgrep:procps
+need_packages python3:python3
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
 
-node_start "$skep"
+start_single_node "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
@@ -64,8 +60,8 @@ PYTHON
 
 export WAIT_SECONDS=300 POLL_SECONDS=0.02
 
-has_running_tasks() { [ "$(api /tasks | jq 'map(select(.Status.State == "running")) | length')" = "$1" ]; }
-has_no_tasks() { [ "$(api /tasks)" = '[]' ]; }
+has_running_tasks() { [ "$(api_of 1 /tasks | jq 'map(select(.Status.State == "running")) | length')" = "$1" ]; }
+has_no_tasks() { [ "$(api_of 1 /tasks)" = '[]' ]; }
 has_started_containers() { [ "$(wc -l <"$node_dir/starts")" -ge "$1" ]; }
 has_no_task_directories() { ! compgen -G "$node_dir/exec/tasks/*" >/dev/null; }
 
@@ -108,7 +104,7 @@ ratios() {
 
 "$skep" events --filter type=container --filter event=start >>"$node_dir/starts" &
 events_pid=$!
-trap 'kill "$events_pid" || :; node_stop' EXIT
+trap 'kill "$events_pid" || :; stop_nodes' EXIT
 write_stack $small
 write_stack $large
 # The first task also unpacks the image and starts the proxy.

@@ -11,9 +11,8 @@
 # elsewhere, and the leader's when another manager has accepted a change.
 set -euo pipefail
 shopt -s inherit_errexit
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
-. tests/lib/node.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/engine.sh
 need_packages iptables:iptables
 need_current_engine

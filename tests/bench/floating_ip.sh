@@ -9,8 +9,8 @@
 # cuts one holder at a random time, alternating between the two addresses. A client starts a request
 # every 20 ms, and the time runs from the cut to the first response to a later request.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
 BUDGET_MS=3000
 declare -A addresses=([skep]=10.9.1.50 [keepalived]=10.9.1.60)

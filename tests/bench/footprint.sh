@@ -5,15 +5,12 @@
 # by more than its noise. The memory budget is for the musl build, so the script runs cross/build.sh, which replaces dist/.
 #   usage: sudo tests/bench/footprint.sh [IDLE_SECONDS]   (default 60; SKEP=path skips that build)
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . "$top/tests/lib/budgets.sh"
-. "$top/tests/lib/node.sh"
-. "$top/tests/lib/swarm.sh"
 . "$top/tests/lib/usage.sh"
 idle=${1:-60}
-need_root tests/bench/footprint.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static strace:strace curl:curl jq:jq python3:python3
+need_packages strace:strace python3:python3
 if [ -n "${SKEP:-}" ]; then
   skep=$SKEP
   ! grep -q GLIBC_TUNABLES "$skep" || say "warning: $skep uses glibc, but the memory budget is for the musl build"
@@ -33,7 +30,7 @@ uncached_copy() {
 mkdir -p "$top/target"
 uncached_copy "$top/target/footprint-skep"
 skep=$top/target/footprint-skep
-node_start "$skep"
+start_single_node "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
@@ -86,7 +83,7 @@ for containers in 0 10 50; do with_containers $containers; done
 from=${EPOCHREALTIME/./}
 kill "$node_pid" && wait "$node_pid" || :
 stopped=${EPOCHREALTIME/./}
-node_daemon
+machine_start 1
 ready=${EPOCHREALTIME/./}
 until [ "$("$skep" service ls --format '{{.Replicas}}')" = 50/50 ]; do
   [ $((${EPOCHREALTIME/./} - ready)) -lt 60000000 ] || die "not all containers are found again: $("$skep" service ls)"
@@ -138,8 +135,8 @@ until "$skep" service logs --raw --tail 3 loud 2>&1 | grep -q loud-done; do
 done
 echo "shim after 1 GB of log: PSS $(pss "$shim") KiB"
 
-node_stop
-swarm_start "$skep" 2
+stop_nodes
+start_nodes 2 "$skep"
 # The worker gets its own copy of the binary. Otherwise its PSS would count half of each page that the manager also maps.
 kill "${swarm_pids[2]}" && wait "${swarm_pids[2]}" || :
 uncached_copy "$swarm_dir/skep"
@@ -150,6 +147,6 @@ work=$swarm_dir all=
 for face in daemon proxy; do all+=" $(pids $face "$swarm_dir/2/")"; done
 within_memory "a worker without containers" 9 "$(measure_usage "$swarm_dir/2" 2)"
 idle "a worker without containers" 0.3 18 220 "$swarm_dir/2"
-swarm_stop
+stop_nodes
 
 enforce_budgets

@@ -6,19 +6,14 @@
 # The cost of stats is the CPU time of the CLI plus the daemon. The time of `ps` is the median of 30
 # runs; with quadratic growth the ratio would approach 3.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-# shellcheck source=tests/lib/tools.sh
-. "$top/tests/lib/tools.sh"
-# shellcheck source=tests/lib/node.sh
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 seconds=${1:-60}
 rounds=30
-need_root tests/bench/observe.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl
 need_rust
 skep=${SKEP:-$(release_binary)}
 
-node_start "$skep"
+start_single_node "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null

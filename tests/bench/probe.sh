@@ -8,12 +8,9 @@
 # A probe's figure includes the daemon, the request to the shim and the probe's cgroup. It excludes
 # the `runc create` and `runc delete` of the first probe for each seccomp profile.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 rounds=${1:-5} seconds=${2:-4}
-need_root tests/bench/probe.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl jq:jq
 need_rust
 skep=${SKEP:-$(release_binary)}
 
@@ -21,8 +18,8 @@ skep=${SKEP:-$(release_binary)}
 wrapper=$(mktemp -d "${TMPDIR:-/tmp}/skepprobe.XXXXXX")
 printf '#!/bin/sh\necho "$*" >>"%s/calls"\nexec "%s" "$@"\n' "$wrapper" "$(command -v runc)" >"$wrapper/runc"
 chmod +x "$wrapper/runc"
-PATH=$wrapper:$PATH node_start "$skep"
-trap 'kill -CONT "$node_pid"; node_stop; rm -r "$wrapper"' EXIT
+PATH=$wrapper:$PATH start_single_node "$skep"
+trap 'kill -CONT "$node_pid"; stop_nodes; rm -r "$wrapper"' EXIT
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
@@ -34,9 +31,9 @@ curl -sSf -o /dev/null --unix-socket "$node_dir/exec/skep.sock" http://localhost
     "Healthcheck": {"Test": ["CMD", "busybox", "true"], "Interval": 10000000, "Timeout": 600000000000}}}}'
 deadline=$((SECONDS + 60)) task=
 until [ -n "$task" ]; do
-  [ $SECONDS -lt $deadline ] || die "the task did not become healthy: $(api /tasks)"
+  [ $SECONDS -lt $deadline ] || die "the task did not become healthy: $(api_of 1 /tasks)"
   sleep 0.1
-  task=$(api /tasks | jq -r '.[] | select(.Status.State == "running") | .ID')
+  task=$(api_of 1 /tasks | jq -r '.[] | select(.Status.State == "running") | .ID')
 done
 runc_exec() { runc --root "$node_dir/exec/runc" exec "$task" "$@" </dev/null; }
 

@@ -10,8 +10,8 @@
 #               The standby must stay Current for DURATION (600) seconds.
 set -euo pipefail
 shopt -s inherit_errexit
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 need_skep release
 . tests/long/lib/postgres.sh
 . tests/long/lib/standby.sh

@@ -29,7 +29,6 @@ CASES=${CASES:-keep/1k/1 keep/1k/50 keep/1k/500 close/1k/1 close/1k/50 close/1k/
 
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
 . "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/proxies.sh"
 need_root tests/bench/proxy.sh

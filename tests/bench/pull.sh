@@ -11,21 +11,19 @@
 # usually 2 to 8 MiB, at most 32 MiB.
 # shellcheck source=/dev/null disable=SC2154
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . "$top/tests/lib/budgets.sh"
 . "$top/tests/lib/registry.sh"
 rounds=${1:-7}
 layer_bytes=$((${LAYER_MB:-193} * 1000000))
-need_root tests/bench/pull.sh
-need_packages ip:iproute2 python3:python3
+need_packages python3:python3
 need_registry
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
 
-node_start "$skep"
-trap 'registry_stop "$node_dir/registry"; node_stop' EXIT
+start_single_node "$skep"
+trap 'registry_stop "$node_dir/registry"; stop_nodes' EXIT
 address=127.0.0.1:5000
 registry_start "$node_dir/registry" "$address" nsenter "--net=/run/netns/$node_ns" --
 
@@ -100,7 +98,7 @@ with open(f"{layout}/oci-layout", "w") as file:
 print(f"{blobs}/{one[1]['digest'][7:]}")
 PYTHON
 )
-for tag in one three; do registry_push "oci:$node_dir/layout:$tag" "$address/bench:$tag" in_node; done
+for tag in one three; do registry_push "oci:$node_dir/layout:$tag" "$address/bench:$tag" in_netns 1; done
 
 micros() { printf '%s' "${EPOCHREALTIME/./}"; }
 status_kib() { awk -v key="$1:" '$1 == key { print $2 }' "/proc/$node_pid/status"; }
@@ -129,7 +127,7 @@ new_store() {
   kill "$node_pid"
   wait "$node_pid" || :
   mv "$node_dir/data" "$node_dir/data-$1"
-  node_daemon
+  machine_start 1
 }
 
 for round in $(seq "$rounds"); do

@@ -5,11 +5,8 @@
 # for partly written pages, which is less than one more restart adds.
 #   usage: sudo tests/bench/restart_loop.sh [SECONDS]   (default 120; SKEP=path skips the release build)
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-# shellcheck source=tests/lib/tools.sh
-. "$top/tests/lib/tools.sh"
-# shellcheck source=tests/lib/node.sh
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 # shellcheck source=tests/lib/budgets.sh
 . "$top/tests/lib/budgets.sh"
 seconds=${1:-120}
@@ -20,7 +17,7 @@ written_kib() { awk '$1 == "write_bytes:" { print int($2 / 1024) }' "/proc/$node
 # Runs a service with the command $1 and the exit code $2. Prints the KiB written and the exits.
 measure() {
   local before events_pid
-  node_start "$SKEP"
+  start_single_node "$SKEP"
   "$SKEP" init --advertise-addr 127.0.0.1 >/dev/null
   busybox_archive "$node_dir/busybox.tar" busybox:bench
   "$SKEP" image load -q -i "$node_dir/busybox.tar" >/dev/null
@@ -46,15 +43,13 @@ if [ $# = 3 ]; then
   exit
 fi
 
-need_root tests/bench/restart_loop.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl
 [ -n "${SKEP:-}" ] || need_rust
 SKEP=${SKEP:-$(release_binary)}
 export SKEP
 results=$(mktemp -d)
 trap 'rm -rf "$results"' EXIT
 for command in service compose; do
-  for code in 0 1; do "$0" "$seconds" $command $code >"$results/$command-$code" & done
+  for code in 0 1; do "$script" "$seconds" $command $code >"$results/$command-$code" & done
 done
 wait
 

@@ -11,25 +11,21 @@
 #
 # 100 idle nodes use about one core, so the machine must be otherwise idle.
 #
-# shellcheck disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck disable=SC2154 # nodes.sh sets the swarm_ variables.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/budgets.sh
-. tests/lib/node.sh
-. tests/lib/swarm.sh
 . tests/lib/usage.sh
 
 SMALL=10 MANAGERS=3 LOST=10 STEP=5
 large=${NODES:-100} rounds=${ROUNDS:-3}
-need_root tests/bench/scale.sh
 ((MANAGERS + rounds * LOST <= large && large <= 250)) ||
   die "NODES must be between $((MANAGERS + rounds * LOST)) and 250, because each round loses $LOST other workers"
 # All namespaces share one neighbour table.
 (($(</proc/sys/net/ipv4/neigh/default/gc_thresh3) > large * large)) ||
   not_run "$large nodes need the sysctl net.ipv4.neigh.default.gc_thresh3 above $((large * large))"
-need_packages ip:iproute2 nft:nftables runc:runc curl:curl jq:jq pgrep:procps python3:python3
+need_packages python3:python3
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
 
@@ -62,40 +58,36 @@ retry() {
 
 # Starts a swarm of $1 nodes, and sets `usage` to that of its idle leader.
 measure_idle_leader() {
-  local nodes=$1 n token leader
-  swarm_start "$skep" "$nodes"
+  local size=$1 n token leader
+  start_nodes "$size" "$skep"
   swarm_init manager manager
   token=$(on 1 join-token -q worker)
-  for n in $(seq $((MANAGERS + 1)) "$nodes"); do retry on "$n" join --token "$token" 10.9.1.1 >/dev/null; done
-  swarm_ready "$nodes"
+  for n in $(seq $((MANAGERS + 1)) "$size"); do retry on "$n" join --token "$token" 10.9.1.1 >/dev/null; done
+  swarm_ready "$size"
   retry on 1 service create -q -d --stop-signal KILL --name web --replicas 0 skep/hello >/dev/null
   # Each node packs skep/hello for its first task. If all did that at once, they would starve the managers.
-  for n in $(seq "$STEP" "$STEP" $((nodes - 1))) "$nodes"; do
+  for n in $(seq "$STEP" "$STEP" $((size - 1))) "$size"; do
     retry on 1 service scale -d "web=$n" >/dev/null
     last_replica_started "$n" '[]' >/dev/null
   done
   sleep "${SETTLE_SECONDS:-20}"
   leader=$(leader_machine)
   usage=$(measure_usage "$swarm_dir/$leader" "${IDLE_SECONDS:-20}")
-  [ "$(leader_machine)" = "$leader" ] || die "the leader of $nodes idle nodes changed"
-  echo "leader of $nodes nodes: $(usage_summary "$usage")"
+  [ "$(leader_machine)" = "$leader" ] || die "the leader of $size idle nodes changed"
+  echo "leader of $size nodes: $(usage_summary "$usage")"
   # If the workers together need all cores, the results say little about the leader.
-  echo "worker of $nodes nodes: $(usage_summary "$(measure_usage "$swarm_dir/$nodes" 3)")"
+  echo "worker of $size nodes: $(usage_summary "$(measure_usage "$swarm_dir/$size" 3)")"
 }
 
 # Cuts the power of the given machines, appends the seconds until their replicas run elsewhere to
 # `replaced`, and restarts them.
 lose_machines() {
-  local n pid pids=() lost replicas cut_at started
+  local n pids lost replicas cut_at started
   lost=$(for n; do api_of "$n" /info; done | jq -s 'map(.Swarm.NodeID)')
   replicas=$(api_of 1 /tasks | jq --argjson lost "$lost" \
     'map(select(.DesiredState == "running" and (.NodeID | IN($lost[])))) | length')
   ((replicas > 0)) || die "machines $* have no replicas"
-  for n; do
-    for pid in $(pgrep -f "^[^ ]* (daemon|proxy|shim) .*$swarm_dir/$n/"); do
-      mapfile -t -O "${#pids[@]}" pids < <(echo "$pid" && descendants "$pid")
-    done
-  done
+  mapfile -t pids < <(for n; do machine_pids "$n"; done)
   cut_at=$EPOCHREALTIME
   printf 'link set p%s down\n' "$@" | ip -n "${swarm_ns}b" -batch -
   for n; do machine_kill "$n" "${pids[@]}"; done 2>/dev/null
@@ -111,7 +103,7 @@ lose_machines() {
 
 measure_idle_leader "$SMALL"
 small_usage=$usage
-swarm_stop
+stop_nodes
 
 measure_idle_leader "$large"
 growth_max=$(awk -v large="$large" -v small="$SMALL" 'BEGIN { print 1.2 * large / small }')
@@ -127,5 +119,5 @@ for round in $(seq "$rounds"); do
   lose_machines "${machines[@]}"
 done
 at_most "$LOST nodes lost until their replicas run elsewhere, s" 5 "${replaced[@]}"
-swarm_stop
+stop_nodes
 enforce_budgets

@@ -7,8 +7,8 @@
 # The clients are redis-benchmark and read-only pgbench, in a task's network. Across nodes, another
 # scheduling policy or CPU affinity for the proxies makes no difference beyond the noise.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/budgets.sh
 [ $# -gt 0 ] || set -- local remote
 [[ " $* " != *' remote '* || -x ${BASELINE:-} ]] || die "set BASELINE to a release build of 0.6.0, or run only 'local'"

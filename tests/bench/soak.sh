@@ -4,12 +4,9 @@
 # a warm-up, which fills the manager's result cache and the event log.
 #   usage: sudo tests/bench/soak.sh [MINUTES]   (default 20; SKEP=path skips the release build)
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
-. "$top/tests/lib/node.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 minutes=${1:-20}
-need_root tests/bench/soak.sh
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl
 need_rust
 skep=${SKEP:-$(release_binary)}
 
@@ -20,13 +17,13 @@ MEMORY_KIB_MAX=1024 DISK_KIB_MAX=1024
 # Enough to fill `RESULT_CACHE_MAX` in logic/store and `EVENTS_MAX` in daemon/event_log.rs.
 WARM_UP_REQUESTS=4096 WARM_UP_CONTAINERS=200
 
-node_start "$skep"
+start_single_node "$skep"
 "$skep" init --advertise-addr 127.0.0.1 >/dev/null
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
 
 # What the daemon names its own things by.
-tag=$(in_node nft list tables | sed -n 's/^table inet skep[-_]//p')
+tag=$(in_netns 1 nft list tables | sed -n 's/^table inet skep[-_]//p')
 [ -n "$tag" ] || die "the node has no table"
 
 round=0
@@ -74,8 +71,8 @@ held() {
   echo "threads_of_proxy $(awk '/^Threads:/ { print $2 }' "/proc/${pids##* }/status")"
   echo "mounts $(grep -c "$node_dir" /proc/mounts)"
   echo "cgroups $(find /sys/fs/cgroup -type d -path "*/skep-$tag*" | wc -l)"
-  echo "links $(in_node ip -o link | wc -l)"
-  echo "nft_lines $(in_node nft list ruleset | wc -l)"
+  echo "links $(in_netns 1 ip -o link | wc -l)"
+  echo "nft_lines $(in_netns 1 nft list ruleset | wc -l)"
   echo "processes $(pgrep -fc "$node_dir")"
 }
 

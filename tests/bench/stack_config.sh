@@ -7,10 +7,8 @@ set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 # shellcheck source=tests/lib/tools.sh
 . "$top/tests/lib/tools.sh"
-# shellcheck source=tests/lib/node.sh
-. "$top/tests/lib/node.sh"
 . "$top/tests/lib/budgets.sh"
-. "$top/tests/long/lib/install.sh"
+. "$top/tests/lib/install.sh"
 rounds=${1:-30}
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}

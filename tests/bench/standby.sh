@@ -18,9 +18,8 @@
 #   LONG_PAUSE=20s           --max-pause of a second run, if rounds do not finish in the first
 set -euo pipefail
 shopt -s inherit_errexit
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
-. tests/lib/node.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/lib/disks.sh
 need_skep release
 . tests/long/lib/postgres.sh

@@ -12,8 +12,8 @@
 #   comparison   a busy file, while both nodes compare QUIET_MB (10,000) megabytes of quiet files
 # MINUTES=5 is the measured time. The comparison is measured until it ends.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 . tests/long/boards/lib/figures.sh
 . tests/long/lib/standby.sh

@@ -8,8 +8,8 @@
 # MINUTES=30 is the measured time; fsync gets a third of it. SIZE=1000 is the database's size in MB,
 # and ROWS=10 the rows of a commit.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../long/lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 . tests/long/boards/lib/figures.sh
 . tests/long/lib/standby.sh

@@ -16,17 +16,17 @@
 # is in a stop grace period of 20 s. `loss` drops 10% of the packets that each manager sends and
 # receives. Wake-ups in `idle` are the context switches of all skep processes.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-. "$top/tests/lib/tools.sh"
+[ -z "${BASELINE:-}" ] || BASELINE=$(realpath -e "$BASELINE")
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 . "$top/tests/lib/budgets.sh"
-. "$top/tests/lib/node.sh"
-. "$top/tests/lib/swarm.sh"
 . "$top/tests/lib/usage.sh"
 rounds=${ROUNDS:-30}
-need_root tests/bench/swarm.sh
-need_packages ip:iproute2 nft:nftables runc:runc strace:strace curl:curl jq:jq busybox:busybox-static python3:python3
+need_packages strace:strace python3:python3
 [ -n "${SKEP:-}" ] || need_rust
 skep=${SKEP:-$(release_binary)}
+# The measured times must not include the start of `timeout`.
+cli_timeout=
 
 micros() { printf '%s' "${EPOCHREALTIME/./}"; }
 
@@ -103,7 +103,7 @@ leading_machine() {
 
 form() {
   echo "form: init, join, first replicas"
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   local out=$swarm_dir round from token replicas
   for round in $(seq "$rounds"); do
     from=$(micros)
@@ -133,12 +133,12 @@ form() {
   told "join as a worker until ready" "$out/worker"
   told "join as a manager until ready and reachable" "$out/manager"
   for replicas in 1 10 50; do told "create of $replicas replicas until all run" "$out/create$replicas"; done
-  swarm_stop
+  stop_nodes
 }
 
 node() {
   echo "node: cable pulled, then kill -9 of everything on it"
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   swarm_init worker worker
   local out=$swarm_dir round from victim pids
   victim=$(id_of 3)
@@ -168,7 +168,7 @@ node() {
   told "node dies: down" "$out/down"
   told "node dies: its replicas run elsewhere" "$out/elsewhere"
   p99_at_most "node lost until its replicas run elsewhere" 3000 "$out/elsewhere"
-  swarm_stop
+  stop_nodes
 }
 
 leader() {
@@ -183,7 +183,7 @@ dropout() {
 
 # Kills the leader in each round.   usage: kill_leaders BUDGET_MS [SECONDS_OF_AN_EARLIER_DROP_OUT]
 kill_leaders() {
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   swarm_init manager manager
   on 1 service create -q -d --name web skep/hello >/dev/null
   local out=$swarm_dir round from n leads other
@@ -208,7 +208,7 @@ kill_leaders() {
   done
   told "leader dies: next service update is accepted" "$out/next"
   p99_at_most "leader lost until the next write" "$1" "$out/next"
-  swarm_stop
+  stop_nodes
 }
 
 # Cuts the power of manager $1, and restarts it after its replicas have been replaced. Appends the
@@ -245,7 +245,7 @@ power_cycle() {
 
 repeat() {
   echo "repeat: three managers and a worker; the leader loses power and restarts, then a manager does 0 to 4 s later"
-  swarm_start "$skep" 4
+  start_nodes 4 "$skep"
   swarm_init manager manager worker
   on 1 network create -d overlay probe >/dev/null
   local out=$swarm_dir round leads which
@@ -267,12 +267,12 @@ repeat() {
   done
   cat "$out/first.elsewhere" "$out/second.elsewhere" >"$out/elsewhere"
   p99_at_most "manager lost until its replicas run elsewhere" 3000 "$out/elsewhere"
-  swarm_stop
+  stop_nodes
 }
 
 grace() {
   echo "grace: a worker loses power again while its first replacement is in a stop grace period of 20 s"
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   swarm_init worker worker
   local out=$swarm_dir round from victim pids n which
   victim=$(id_of 3)
@@ -302,13 +302,13 @@ grace() {
   done
   [ -s "$out/elsewhere" ] || die "the worker had no replica at any second loss"
   told "second loss: its replica is healthy elsewhere" "$out/elsewhere"
-  swarm_stop
+  stop_nodes
 }
 
 loss() {
   local seconds=${LOSS_SECONDS:-600} n downs
   echo "loss: each of three nodes loses 10 % of what it sends and gets, for $seconds s"
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   swarm_init manager manager
   on 1 service create -q -d --name web --replicas 6 skep/hello >/dev/null
   running_after 1 web 6 0 >/dev/null
@@ -326,25 +326,25 @@ NFT
   printf '  nodes held for down: %s (goal 0), changes of the leader: %s, tasks moved: %s\n' "$downs" \
     "$(for n in 1 2 3; do tail -n "+$(($(cat "$swarm_dir/$n/lines") + 1))" "$swarm_dir/$n/log"; done | grep -c 'this node leads' || :)" \
     "$(comm -13 <(echo "$tasks") <(on 1 service ps -q --no-trunc web | sort) | wc -l)"
-  swarm_stop
+  stop_nodes
 }
 
 # Starts $2 idle nodes of binary $1. Sets `leads` to the leader's machine, and `usage` to what each
 # machine uses in $3 seconds.
 measure_idle() {
-  local nodes=$2 n roles=(manager manager) samplers=()
-  swarm_start "$1" "$nodes"
-  for n in $(seq 4 "$nodes"); do roles+=(worker); done
+  local size=$2 n roles=(manager manager) samplers=()
+  start_nodes "$size" "$1"
+  for n in $(seq 4 "$size"); do roles+=(worker); done
   swarm_init "${roles[@]}"
   on 1 service create -q -d --name web --mode global skep/hello >/dev/null
-  running_after 1 web "$nodes" 0 >/dev/null
+  running_after 1 web "$size" 0 >/dev/null
   leads=$(leading_machine)
   sleep 20
-  for n in $(seq "$nodes"); do
+  for n in $(seq "$size"); do
     measure_usage "$swarm_dir/$n" "$3" >"$swarm_dir/$n.usage" &
     samplers[n]=$!
   done
-  for n in $(seq "$nodes"); do
+  for n in $(seq "$size"); do
     wait "${samplers[n]}"
     usage[n]=$(<"$swarm_dir/$n.usage")
     printf '  machine %2d (%s): %s\n' "$n" \
@@ -354,16 +354,16 @@ measure_idle() {
 }
 
 idle() {
-  local seconds=${IDLE_SECONDS:-60} nodes=${NODES:-3} n leads usage=() old_leader old_follower
+  local seconds=${IDLE_SECONDS:-60} size=${NODES:-3} n leads usage=() old_leader old_follower
   if [ -n "${BASELINE:-}" ]; then
     echo "idle: the baseline, $BASELINE"
-    measure_idle "$BASELINE" "$nodes" "$seconds"
+    measure_idle "$BASELINE" "$size" "$seconds"
     old_leader=${usage[leads]} old_follower=${usage[leads % 3 + 1]}
-    swarm_stop
+    stop_nodes
   fi
-  echo "idle: $nodes nodes, three of them managers, a service on each, for $seconds s"
-  measure_idle "$skep" "$nodes" "$seconds"
-  [ "$nodes" != 3 ] || at_most "  leader of three: CPU, % of a core" 0.6 $(usage_samples "${usage[leads]}" cpu)
+  echo "idle: $size nodes, three of them managers, a service on each, for $seconds s"
+  measure_idle "$skep" "$size" "$seconds"
+  [ "$size" != 3 ] || at_most "  leader of three: CPU, % of a core" 0.6 $(usage_samples "${usage[leads]}" cpu)
   if [ -n "${BASELINE:-}" ]; then
     at_most "  leader: wake-ups against the baseline" 0.5 \
       $(usage_ratios "${usage[leads]}" "$old_leader" wakeups)
@@ -377,7 +377,7 @@ idle() {
   kill "$tracer"
   wait "$tracer" 2>/dev/null || :
   at_most "  leader: fsyncs in $seconds s" 0 "$(grep -c sync "$swarm_dir/trace" || :)"
-  swarm_stop
+  stop_nodes
 }
 
 [ $# -gt 0 ] || set -- form node leader dropout repeat grace loss idle

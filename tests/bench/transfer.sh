@@ -10,21 +10,15 @@
 # also includes verifying the data and starting the task. Memory is the largest growth of a daemon's
 # peak resident set. The throughput budget needs a free core.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-# shellcheck source=tests/lib/tools.sh
-. "$top/tests/lib/tools.sh"
-# shellcheck source=tests/lib/node.sh
-. "$top/tests/lib/node.sh"
-# shellcheck source=tests/lib/swarm.sh
-. "$top/tests/lib/swarm.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 mbit=${MBIT:-100}
 helper=$top/tests/bench/transfer.py
 [ $# -gt 0 ] || set -- volume image
 for kind; do
   [[ $kind =~ ^(volume|image)$ ]] || die "unknown benchmark $kind: choose volume or image"
 done
-need_root tests/bench/transfer.sh
-need_packages ip:iproute2 tc:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl jq:jq python3:python3
+need_packages tc:iproute2 python3:python3
 need_rust
 skep=${SKEP:-$(release_binary)}
 misses=()
@@ -32,7 +26,7 @@ misses=()
 # Each measurement gets new daemons, so that memory from an earlier one hides nothing.
 start_cluster() {
   local n limit=(root tbf rate "${mbit}mbit" burst 64kb latency "${QUEUE:-200ms}")
-  swarm_start "$skep" 3
+  start_nodes 3 "$skep"
   swarm_init manager manager
   for n in 1 2 3; do
     tc -n "$swarm_ns$n" qdisc add dev eth0 "${limit[@]}"
@@ -117,7 +111,7 @@ for kind; do
     start_cluster
     head -c "${size}MB" /dev/urandom >"$swarm_dir/data"
     "bench_$kind"
-    swarm_stop
+    stop_nodes
   done
 done
 [ ${#misses[@]} = 0 ] || die "over budget: $(printf '%s; ' "${misses[@]}")"

@@ -5,10 +5,8 @@
 #   usage: sudo tests/bench/update.sh [FAST_ROUNDS [SLOW_ROUNDS]]     (default 15 and 3)
 # PULL_SECONDS (default 60) is the duration of a slow pull. SKEP=path skips the release build.
 set -euo pipefail
-top=$(cd "$(dirname "$0")/../.." && pwd)
-cd "$top"
-. tests/lib/tools.sh
-. tests/lib/node.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../lib/nodes.sh"
 
 BUDGET_MS=300
 LAYER_KIB=6000
@@ -16,9 +14,7 @@ REGISTRY=127.0.0.1:5000
 MANIFEST_TYPE=application/vnd.oci.image.manifest.v1+json
 pull_seconds=${PULL_SECONDS:-60}
 
-need_root "$0"
-need_packages ip:iproute2 nft:nftables runc:runc busybox:busybox-static curl:curl jq:jq \
-  nginx:nginx-light python3:python3-minimal
+need_packages nginx:nginx-light python3:python3-minimal
 if [ -z "${SKEP:-}" ]; then
   need_rust
   SKEP=$(release_binary)
@@ -31,7 +27,7 @@ clean_up() {
   [ -z "${probe_pid:-}" ] || kill "$probe_pid" 2>/dev/null
   [ ! -e "$registry/pid" ] || kill "$(cat "$registry/pid")"
   find /sys/fs/cgroup -depth -type d -name "$node_ns" -exec rmdir {} +
-  node_stop
+  stop_nodes
   exit $status
 }
 
@@ -53,7 +49,7 @@ http {
   }
 }
 CONFIG
-  in_node nginx -e "$registry/log" -c "$registry/nginx.conf"
+  in_netns 1 nginx -e "$registry/log" -c "$registry/nginx.conf"
 }
 
 digest() { echo "sha256:$(sha256sum <"$1" | cut -d' ' -f1)"; }
@@ -73,7 +69,7 @@ push_image() {
   echo "$2" >"$build/root/version"
   head -c $((LAYER_KIB * 1024 - $(stat -c %s /bin/busybox))) /dev/urandom >"$build/root/padding"
   tar -C "$build/root" -cf "$build/layer" .
-  jq -n --arg architecture "$(api /version | jq -r .Arch)" --arg layer "$(digest "$build/layer")" \
+  jq -n --arg architecture "$(api_of 1 /version | jq -r .Arch)" --arg layer "$(digest "$build/layer")" \
     '{os: "linux", $architecture, rootfs: {type: "layers", diff_ids: [$layer]}, config: {Cmd:
       ["/bin/busybox", "sh", "-c", "trap exit TERM; /bin/busybox httpd -f -p 80 -h / & wait"]}}' >"$build/config"
   jq -n --arg mediaType "$MANIFEST_TYPE" \
@@ -151,7 +147,7 @@ run_rounds() {
     exit ours - theirs > budget }' || over_budget+=" $1"
 }
 
-node_start "$SKEP"
+start_single_node "$SKEP"
 registry=$node_dir/registry peer=$node_dir/peer version=0 over_budget=
 mkdir -p "$peer/state"
 trap clean_up EXIT

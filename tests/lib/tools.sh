@@ -144,6 +144,11 @@ need_rust_linters() {
 # Prints the path of the binary that cargo builds for this machine. $1 is debug, demo or release.
 built_skep() { echo "${CARGO_TARGET_DIR:-$top/target}/$(rustc --print host-tuple)/$1/skep"; }
 
+# Builds the release binary, and prints its path.
+release_binary() {
+  cargo build --release --quiet --manifest-path "$top/Cargo.toml" --bin skep && built_skep release
+}
+
 # Unpacks a package of Debian's. It is not installed: its engine must not be started.
 unpack_docker() {
   say "fetching Debian's $1"

@@ -11,8 +11,8 @@
 # earlier faults. The script continues after a failure, and ends with a table of figures. The logs are
 # in target/long/boards/. To apply faults by hand, use shell.sh.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 all=(control drop-outs switch-off power-cut two-boards leak no-room standby full-card node-death crash-loop
   stalling-cards power-saving)

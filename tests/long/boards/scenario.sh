@@ -2,8 +2,8 @@
 # Runs one scenario on new boards, and appends its figures to a file. run.sh calls this.
 #   usage: sudo tests/long/boards/scenario.sh SCENARIO TOPOLOGY FIGURES_FILE
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 . tests/long/boards/lib/figures.sh
 isolate "$@"

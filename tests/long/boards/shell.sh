@@ -3,8 +3,8 @@
 #   usage: sudo tests/long/boards/shell.sh [one-manager|three-managers|one-worker|two-managers]
 # The last two have two boards. SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 isolate "$@"
 

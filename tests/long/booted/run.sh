@@ -6,8 +6,8 @@
 # from cross/build.sh, of this tree and of 0.8.0; the stage builds those that are not named. The
 # processors are emulated, so the checks count writes and never compare times.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/registry.sh
 . tests/long/guides/lib/blocks.sh
 . tests/long/guides/lib/images.sh

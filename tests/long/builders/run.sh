@@ -8,8 +8,8 @@
 #
 # The output of the builds is written to target/long/builders/.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/registry.sh
 . tests/long/lib/engine.sh
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # The checks of Docker's CLI. The service app_web runs on the worker pi2.
 
 stage_docker20() { check_docker_cli 20; }

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # Assertions and cluster helpers for the checks of run.sh.
 
 host_of() { echo "unix://$swarm_dir/$1/exec/skep.sock"; }

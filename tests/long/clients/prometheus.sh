@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # Prometheus discovers nodes, services and tasks through the API, and scrapes each node.
 
 METRICS_PORT=9323

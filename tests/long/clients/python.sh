@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # The checks of the Python SDK and of Ansible's community.docker.
 
 stage_sdk() {

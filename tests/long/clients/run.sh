@@ -4,8 +4,8 @@
 #   usage: sudo tests/long/clients/run.sh [CHECK…]          SKEP names a binary.
 #   CHECK is one of: docker20 docker28 docker29 sdk prometheus traefik ansible skopeo
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/stages.sh
 . tests/lib/registry.sh
 . tests/long/clients/lib.sh

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # skopeo writes archives for `image load`, and reads those of `image save`.
 
 REGISTRY=127.0.0.1:5000

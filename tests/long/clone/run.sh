@@ -8,8 +8,8 @@
 # The machine is tests/lib/sandbox.sh. It has no network, so it gets this machine's packages, crates
 # and target/tools, but nothing that was compiled here. Root's toolchain must be on the root file system.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 [ $# -gt 0 ] || set -- quick gate demo
 need_skep debug

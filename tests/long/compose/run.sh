@@ -10,8 +10,8 @@
 # slower. The services publish no ports; with ports, an unchanged `up` also asks each node for its
 # warnings. The script needs an idle machine.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/registry.sh
 . tests/long/lib/engine.sh
 . tests/long/compose/images.sh

@@ -2,10 +2,10 @@
 # Tests the dashboard's page in headless Chromium: on a mock of 50 nodes and 500 tasks, and on three
 # real nodes. Saves screenshots in target/long/dashboard/.
 #   usage: sudo tests/long/dashboard/run.sh [mock|cluster]…    SKEP names a binary, CHROMIUM a browser.
-# shellcheck disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck disable=SC2154 # nodes.sh sets the swarm_ variables.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 [ -n "${CHROMIUM:-}" ] || need_packages chromium:chromium
 need_node_modules

@@ -7,8 +7,8 @@
 # guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
 # images come from a registry mirror on that bridge, and hold this machine's programs.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/registry.sh
 . tests/long/guides/lib/blocks.sh
 . tests/long/guides/lib/machines.sh

@@ -3,8 +3,8 @@
 # of node 1, with private copies of the directories that it writes.
 #   usage: sudo tests/long/hosts/run.sh [firewalld] [ufw] [dhcpcd]    SKEP=path uses that binary
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 PATH=$PATH:/usr/sbin:/sbin
 need_packages firewalld:firewalld dbus-daemon:dbus ufw:ufw dhcpcd:dhcpcd-base socat:socat \
   dig:bind9-dnsutils
@@ -17,8 +17,6 @@ export DBUS_SYSTEM_BUS_ADDRESS=unix:path=$work/bus
 start_nodes 2
 
 print_diagnostics() { tail -n 30 "$work/log"; }
-
-net() { nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}"; }
 
 # Starts a program in a node's network namespace, or with "b" in that of the LAN.
 spawn() {
@@ -42,14 +40,14 @@ host=(nsenter --target "$!" --mount --uts --net)
 wait_for "the mount namespace" test -e "$work/ready"
 
 # The LAN's router is the outside world. Port 8000 of node 1 is never opened.
-net b ip addr add 10.9.1.254/24 dev br0
+on_switch ip addr add 10.9.1.254/24 dev br0
 respond='SYSTEM:echo HTTP/1.0 200 OK; echo; sleep 1'
 spawn b socat TCP-LISTEN:80,fork,reuseaddr "$respond"
 spawn 1 socat TCP-LISTEN:8000,fork,reuseaddr "$respond"
 
 get() { curl --silent --fail --noproxy '*' --max-time 3 --output /dev/null "http://$1/"; }
 export -f get
-from_lan() { net b bash -c "get $1"; }
+from_lan() { on_switch bash -c "get $1"; }
 
 # task_netns[N] is the namespace of the first task on node N.
 task_netns=()
@@ -85,13 +83,13 @@ assert_tasks_work() {
 assert_firewall_holds() {
   assert_tasks_work "$1"
   local port rules
-  rules=$(net 1 nft --handle --stateless list ruleset 2>&1)
+  rules=$(in_netns 1 nft --handle --stateless list ruleset 2>&1)
   for port in 8000 8082; do
     ! from_lan "10.9.1.1:$port" || die "port $port is open to the LAN $1"
     ! from_task 1 "10.9.1.1:$port" || die "port $port is open to tasks $1"
   done
   on 1 info >/dev/null 2>&1
-  [ "$(net 1 nft --handle --stateless list ruleset 2>&1)" = "$rules" ] || die "the rules keep changing $1"
+  [ "$(in_netns 1 nft --handle --stateless list ruleset 2>&1)" = "$rules" ] || die "the rules keep changing $1"
 }
 
 # Closes the tunnel port with the given command, and opens it with the one from `check --cluster`.
@@ -102,7 +100,7 @@ assert_remedy_opens_port() {
     sed -n "s|.*Allow 7947/tcp on [^']*'\([^']*\)'.*|\1|p")
   [ -n "$remedy" ] || die "check --cluster has no command that opens 7947/tcp"
   "${host[@]}" sh -c "$remedy" >/dev/null 2>&1
-  net 2 socat -u /dev/null TCP:10.9.1.1:7947,connect-timeout=20
+  in_netns 2 socat -u /dev/null TCP:10.9.1.1:7947,connect-timeout=20
   say "ok: $remedy"
 }
 
@@ -110,7 +108,7 @@ stop_daemon() { kill "${swarm_pids[1]}" && { wait "${swarm_pids[1]}" || :; }; }
 
 assert_no_rules_left() {
   swarm_reset
-  ! net 1 nft list ruleset 2>&1 | grep -E '"sk|skep|mark 0x53' || die "leave has left these rules"
+  ! in_netns 1 nft list ruleset 2>&1 | grep -E '"sk|skep|mark 0x53' || die "leave has left these rules"
 }
 
 start_firewalld() {
@@ -141,7 +139,7 @@ XML
   wait_for "the host's ports without firewalld" from_task 1 10.9.1.1:8000
   start_firewalld
   assert_firewall_holds "when firewalld starts after skep"
-  net 1 nft flush ruleset
+  in_netns 1 nft flush ruleset
   assert_tasks_work "after a flush"
   # firewalld cannot reload once its table is gone.
   stop_firewalld
@@ -195,7 +193,7 @@ check_ufw() {
   "${host[@]}" ufw disable >/dev/null
 }
 
-has_link_local_route() { net 1 ip route show 169.254.0.0/16 | grep -q "dev $1"; }
+has_link_local_route() { in_netns 1 ip route show 169.254.0.0/16 | grep -q "dev $1"; }
 
 # dhcpcd configures the interface "control" as it would a task's. It starts before one task and
 # after another.
@@ -209,16 +207,16 @@ check_dhcpcd() {
     dhcpcd=$!
     wait_for "dhcpcd" "${host[@]}" sh -c 'test -s /run/dhcpcd/pid'
     on 1 service scale "web1=$((++replicas))" >/dev/null
-    net 1 ip link add control up type veth peer name control netns "${swarm_ns}b"
-    net b ip link set control up
+    in_netns 1 ip link add control up type veth peer name control netns "${swarm_ns}b"
+    on_switch ip link set control up
     wait_for "dhcpcd to configure the control interface" has_link_local_route control
     # Link-local configuration takes a random time of up to this long.
     sleep 8
-    ! net 1 ip route | grep 'dev sk' | grep -v 'proto 83' || die "dhcpcd has added these routes"
-    ! net 1 ip -o addr | grep ' sk' | grep -v '\.1/32' || die "dhcpcd has added these addresses"
+    ! in_netns 1 ip route | grep 'dev sk' | grep -v 'proto 83' || die "dhcpcd has added these routes"
+    ! in_netns 1 ip -o addr | grep ' sk' | grep -v '\.1/32' || die "dhcpcd has added these addresses"
     assert_tasks_work "beside dhcpcd ${line:-with its defaults}"
     "${host[@]}" dhcpcd --rebind
-    net 1 ip link del control
+    in_netns 1 ip link del control
     # dhcpcd can miss a signal that arrives while it removes an interface.
     "${host[@]}" dhcpcd --exit || "${host[@]}" dhcpcd --exit
     wait "$dhcpcd" || :

@@ -1,5 +1,5 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
-# Data roots on ext4 file systems of their own, on loop devices. Source this after tests/long/lib/nodes.sh.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
+# Data roots on ext4 file systems of their own, on loop devices. Source this after tests/lib/nodes.sh.
 
 need_packages mkfs.ext4:e2fsprogs losetup:mount python3:python3
 [ -e /dev/loop-control ] || not_run "this machine has no loop devices"

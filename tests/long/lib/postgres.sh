@@ -1,6 +1,6 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # An image with a PostgreSQL server and an inserting client, and the check that no row is lost.
-# Source this after tests/long/lib/nodes.sh. It sets SKEP to a debug build, unless that names a binary.
+# Source this after tests/lib/nodes.sh. It sets SKEP to a debug build, unless that names a binary.
 
 client_node=3
 pgdata=/var/lib/postgresql/data

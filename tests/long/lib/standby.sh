@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Reads the status of a swarm's only standby from node 1. Source this after tests/lib/swarm.sh.
+# Reads the status of a swarm's only standby from node 1. Source this after tests/lib/nodes.sh.
 
 # Sets $status to the response of the API.
 read_status() { status=$(api_of 1 /skep/standbys); }
@@ -23,7 +23,7 @@ wait_for_copy() {
   waited=$((SECONDS - start))
 }
 
-# shellcheck disable=SC2154 # swarm.sh sets swarm_pids.
+# shellcheck disable=SC2154 # nodes.sh sets swarm_pids.
 restart_daemon() {
   kill "${swarm_pids[$1]}"
   wait "${swarm_pids[$1]}"

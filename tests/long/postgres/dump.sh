@@ -3,8 +3,8 @@
 # the server through a socket in the data volume, so it succeeds only on the server's node.
 #   usage: sudo tests/long/postgres/dump.sh          SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/lib/postgres.sh
 isolate "$@"
 

@@ -6,8 +6,8 @@
 #   usage: sudo tests/long/postgres/faults.sh
 # ROUNDS (default 100) and SEED select the faults. FAULTS limits their kinds. SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/lib/postgres.sh
 isolate "$@"
 

@@ -4,8 +4,8 @@
 #   usage: sudo tests/long/postgres/update.sh
 # SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/lib/postgres.sh
 . tests/lib/registry.sh
 need_registry

@@ -3,9 +3,8 @@
 # on loopback in a network namespace, with a private /run and with keys and configuration of its own.
 #   usage: sudo tests/long/ssh/run.sh          SKEP names a binary, DOCKER_CLIENT a client of Docker's.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
-. tests/lib/node.sh
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 need_packages ssh:openssh-client sshd:openssh-server script:bsdutils buildah:buildah
 [ -n "${DOCKER_CLIENT:-}" ] || need_docker_client

@@ -5,8 +5,8 @@
 # Docker's client deploys it, a fourth machine restores the lost manager, and the client removes it.
 #   usage: sudo tests/long/stack/run.sh          SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 need_packages nginx:nginx-light redis-server:redis-server docker-registry:docker-registry \
   htpasswd:apache2-utils skopeo:skopeo

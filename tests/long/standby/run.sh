@@ -11,8 +11,8 @@
 # COUNT (default 100) and SEED select the faults. FAULTS limits their kinds. The last AUTOMATIC
 # failovers (default 15 %) use --failover-after instead of `volume promote`. SKEP names a binary.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/lib/disks.sh
 . tests/long/lib/postgres.sh
 . tests/long/lib/standby.sh

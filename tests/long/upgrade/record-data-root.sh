@@ -5,8 +5,8 @@
 # feature level has golden files. A recorded file never changes.
 #   usage: sudo SKEP=BINARY tests/long/upgrade/record-data-root.sh
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/lib/registry.sh
 
 version=$("${SKEP:?name the released binary}" --version | cut -d' ' -f3)

@@ -6,8 +6,8 @@
 # The default is every released commit. BINARY replaces a debug build of its commit, and the
 # variable SKEP replaces one of this tree.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 
 # Releases 0.1.0, 0.6.0, 0.7.0, 0.8.0 and 0.9.0.
 [ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa b6769bc4 cd6e2b3c

@@ -4,8 +4,8 @@
 #   usage: sudo tests/long/vpn/run.sh [dnsmasq] [server] [client] [client_with_lan]
 #   SKEP names a binary. WAIT_SECONDS (default 30) limits each check.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/vpn/setup.sh
 groups=(dnsmasq server client client_with_lan)
 [ $# -gt 0 ] || set -- "${groups[@]}"
@@ -23,7 +23,7 @@ quietly() { "$@" >>"$swarm_dir/compose.log" 2>&1; }
 # The first argument of these functions is a service, `laptop` or `switch`.
 from() {
   case $1 in
-  laptop) net 4 "${@:2}" ;;
+  laptop) in_netns 4 "${@:2}" ;;
   switch) on_switch "${@:2}" ;;
   *) inside "$@" ;;
   esac

@@ -1,8 +1,6 @@
 # shellcheck shell=bash disable=SC2154 # tests/long/vpn/run.sh sets the variables.
 # Builds the image and the network around the nodes.
 
-net() { nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}"; }
-
 # Starts a program in a machine's network namespace, or with "b" in that of the switch.
 spawn() { nsenter "--net=/run/netns/$swarm_ns$1" "${@:2}" >>"$swarm_dir/lan.log" 2>&1 </dev/null & }
 

@@ -4,8 +4,8 @@
 # `compose pull` reads 1 MB.
 #   usage: sudo tests/long/walk/growth.sh        SKEP names a binary instead of a release build.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 . tests/lib/registry.sh
 . tests/long/walk/project.sh

@@ -5,8 +5,8 @@
 # Without arguments, it takes STEPS steps (default 200) that depend only on SEED (default: a new one).
 # SKEP names a binary instead of a release build. The output of all commands is in target/long/walk.log.
 set -euo pipefail
-# shellcheck source=tests/long/lib/nodes.sh
-. "$(dirname "$0")/../lib/nodes.sh"
+# shellcheck source=tests/lib/nodes.sh
+. "$(dirname "$0")/../../lib/nodes.sh"
 . tests/long/boards/lib/boards.sh
 . tests/lib/registry.sh
 . tests/long/walk/project.sh

@@ -1,6 +1,6 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # Two or three emulated boards, piN at 10.9.1.N, each with 512 MB, half a core and an SD card.
-# Source this after tests/long/lib/nodes.sh; it loads the rest of this directory.
+# Source this after tests/lib/nodes.sh; it loads the rest of this directory.
 # SKEP names a binary instead of a release build. CARD selects a profile of card.py (default: a1).
 
 need_skep release

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # The SD card of a board: ext4 on a loop device, whose file card.py serves slowly. The card is mounted
 # as the data root, and also holds skep and runc. Source this after tests/long/lib/disks.sh.
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # The memory and CPU of a board. skep creates its containers below the cgroup skep-TAG. The daemon
 # starts in a child of that cgroup, so one limit covers the daemon, the proxy and all containers.
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh and postgres.sh set variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh and postgres.sh set variables.
 # The workload and the targets of the two ten-minute scenarios.
 
 floating_ip=10.9.1.50

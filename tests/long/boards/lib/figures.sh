@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # scenario.sh and swarm.sh set variables.
+# shellcheck shell=bash disable=SC2154 # scenario.sh and nodes.sh set variables.
 # Compares the figures of a scenario with their targets, and appends them to the file $figures.
 # A scenario continues after a missed target, and fails at its end.
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # Each board has its own home folder on its card, and sees it at $swarm_dir/home/pi. A Compose project
 # and its ./data therefore exist only on the board where they were created.
 

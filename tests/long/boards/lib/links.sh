@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh sets the swarm_ variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh sets the swarm_ variables.
 # Faults of the boards' network. The switch is the bridge br0, and board N is on its port pN.
 
 switch_link() { ip -n "${swarm_ns}b" link "$@"; }

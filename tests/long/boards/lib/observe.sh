@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh, postgres.sh and boards.sh set variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh, postgres.sh and boards.sh set variables.
 # Observes the boards: their tasks, elections, connections, HTTP requests and commands.
 
 now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
@@ -19,7 +19,7 @@ containers() {
   done | sort
 }
 
-# Replaces the function of swarm.sh, because a board without free memory may never respond.
+# Replaces the function of nodes.sh, because a board without free memory may never respond.
 api_of() { curl -s --max-time 30 --unix-socket "$swarm_dir/$1/exec/skep.sock" "http://localhost$2" || :; }
 
 # usage: metric NODE NAME

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # swarm.sh and postgres.sh set variables.
+# shellcheck shell=bash disable=SC2154 # nodes.sh and postgres.sh set variables.
 # The services of the boards. None has a health check, a reservation or a limit. The image
 # web:local runs image/web.sh. postgres:local holds PostgreSQL, Mosquitto and the other scripts there.
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # nodes.sh sets $top.
+# shellcheck shell=bash disable=SC2154 # The calling script sets top.
 # Installs programs into target/tools. Each function calls not_run if its program cannot be had.
 
 tools=$(realpath -m "$top/target/tools")

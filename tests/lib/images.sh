@@ -33,3 +33,18 @@ install_iptables() {
   done
   install -D $program "$1/bin/iptables"
 }
+
+# Writes an image of a static busybox, in the format of `docker save`.
+#   usage: busybox_archive FILE NAME:TAG [BUSYBOX [ARCHITECTURE]]
+busybox_archive() {
+  local stage applet architecture=${4:-$(dpkg --print-architecture 2>/dev/null || echo amd64)}
+  stage=$(mktemp -d "${TMPDIR:-/tmp}/skepimage.XXXXXX")
+  mkdir -p "$stage"/root/{bin,etc,tmp,www}
+  cp "${3:-/bin/busybox}" "$stage/root/bin/busybox"
+  for applet in sh sleep httpd cat echo yes head tr dd; do ln -s busybox "$stage/root/bin/$applet"; done
+  echo 'root:x:0:0:root:/:/bin/sh' >"$stage/root/etc/passwd"
+  CREATED=2020-01-01T00:00:00Z pack_image "$stage/root" "$2" '{"Cmd": ["sh"], "Env": ["PATH=/bin"]}' \
+    "${architecture/armhf/arm}"
+  mv "$stage/root.tar" "$1"
+  rm -rf "$stage"
+}
