@@ -16,7 +16,6 @@ start_single_node "$skep"
 busybox_archive "$node_dir/busybox.tar" busybox:bench
 "$skep" image load -q -i "$node_dir/busybox.tar" >/dev/null
 
-micros() { printf '%s' "${EPOCHREALTIME/./}"; }
 task_of() { api_of 1 "/tasks?filters=%7B%22service%22%3A%5B%22$1%22%5D%7D"; }
 
 # Waits until the service's task runs; prints the microseconds from $2 to the time it got there.

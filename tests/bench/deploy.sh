@@ -95,7 +95,12 @@ measure() {
   echo "$wall $((daemon - daemon_before)) $((children - children_before))" >>"$node_dir/$1-$2"
 }
 
-median() { cut -d' ' -f"$2" "$node_dir/$1" | percentiles | cut -d' ' -f1; }
+# usage: column_median FILE COLUMN
+column_median() {
+  local samples
+  mapfile -t samples < <(cut -d' ' -f"$2" "$node_dir/$1")
+  median "${samples[@]}"
+}
 
 # Prints the ratio of the large stack to the small one in each round, for an operation and a column.
 ratios() {
@@ -123,10 +128,10 @@ row "median, ms" services time "daemon CPU"
 for entry in "create:first deploy" "deploy:unchanged deploy" "remove:stack rm"; do
   for services in $small $large; do
     file=${entry%:*}-$services
-    row "${entry#*:}" "$services" "$(median "$file" 1)" "$(median "$file" 2)"
+    row "${entry#*:}" "$services" "$(column_median "$file" 1)" "$(column_median "$file" 2)"
   done
 done
-echo "children's CPU time of a first deploy: $(median create-$small 3) and $(median create-$large 3) ms"
+echo "children's CPU time of a first deploy: $(column_median create-$small 3) and $(column_median create-$large 3) ms"
 mapfile -t time_ratios < <(ratios create 1)
 mapfile -t cpu_ratios < <(ratios create 2)
 at_most "time of a first deploy, $large services / $small" 12 "${time_ratios[@]}"

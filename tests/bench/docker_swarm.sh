@@ -46,12 +46,10 @@ docker_on() {
   wait_for "the engine of node $1" cli "$1" version
 }
 
-now_ms() { echo $((${EPOCHREALTIME/./} / 1000)); }
-
 # usage: record MEASUREMENT SAMPLE…
 record() {
   [ "$system" = docker ] || measurements+=("$1")
-  medians[$system $1]=$(printf '%s\n' "${@:2}" | percentiles | cut -d' ' -f1)
+  medians[$system $1]=$(median "${@:2}")
   echo "$system: $1: ${*:2}"
 }
 
@@ -59,10 +57,6 @@ record() {
 memory_of() {
   find /proc/[0-9]*/exe -lname "$swarm_dir/$1/programs/*" -printf '%h/smaps_rollup\n' 2>/dev/null |
     xargs cat | awk '$1 == "Pss:" { kib += $2 } END { printf "%.1f\n", kib / 1024 }'
-}
-
-leader() {
-  api_of 1 /nodes | jq -er '.[] | select(.ManagerStatus.Leader) | .ManagerStatus.Addr | capture("(?<n>[0-9]+):").n'
 }
 
 # Prints the running tasks that the cluster wants.
@@ -103,7 +97,7 @@ form_cluster() {
 # Go returns free memory to the kernel after a collection, which it forces every two minutes.
 measure_memory() {
   sleep 150
-  record "Idle leader without tasks, MiB" "$(memory_of "$(leader)")"
+  record "Idle leader without tasks, MiB" "$(memory_of "$(leader_machine)")"
   record "Idle worker without tasks, MiB" "$(memory_of $worker)"
   create_service --name ten --replicas 10 --constraint "node.id==$worker_id"
   wait_for "ten tasks" runs 10 true
@@ -134,7 +128,7 @@ measure_loss_of_leader() {
   local samples=() round victim cut_at n
   create_service --name web --replicas 0
   for round in $(seq "$rounds"); do
-    victim=$(leader) cut_at=$(now_ms)
+    victim=$(leader_machine) cut_at=$(now_ms)
     "${system}_off" "$victim"
     # A request that went to the dead leader can hang for longer than the election takes.
     POLL_SECONDS=0 wait_for "a change" timeout 2 "$docker_programs/bin/docker" \

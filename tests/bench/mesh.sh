@@ -22,6 +22,7 @@ IDLE=${IDLE:-1000}
 
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
+. "$top/tests/lib/measure.sh"
 . "$top/tests/lib/proxies.sh"
 need_root tests/bench/mesh.sh
 need_packages haproxy:haproxy nginx:nginx-light wrk:wrk ip:iproute2 openssl:openssl python3:python3-minimal

@@ -22,10 +22,6 @@ export LC_ALL=C PGUSER=postgres PATH=$postgres/bin:$PATH
 [ $# != 0 ] || set -- backup:1000 away:1000 backup:10000 library
 misses=()
 
-calculate() { awk "BEGIN { printf \"%.2f\", $1 }"; }
-median() { printf '%s\n' "$@" | sort -n | sed -n "$((($# + 1) / 2))p"; }
-now_ms() { echo $((${EPOCHREALTIME/./} / 1000)); }
-memory_kib() { awk -v key="$2:" '$1 == key { print $2 }' "/proc/${swarm_pids[$1]}/status"; }
 print_diagnostics() { on 1 volume standby ls; }
 
 # usage: report WHAT VALUE BUDGET DETAIL
@@ -141,7 +137,7 @@ for case in "$@"; do
   echo "$case:"
   start_nodes 2
   swarm_init worker
-  load_image >/dev/null
+  load_postgres_image
   folder=$swarm_dir/app
   mkdir "$folder"
   if [ "$case" = library ]; then bench_library; else bench_backup "${case%:*}" "${case#*:}"; fi

@@ -30,6 +30,7 @@ CASES=${CASES:-keep/1k/1 keep/1k/50 keep/1k/500 close/1k/1 close/1k/50 close/1k/
 top=$(cd "$(dirname "$0")/../.." && pwd)
 . "$top/tests/lib/tools.sh"
 . "$top/tests/lib/budgets.sh"
+. "$top/tests/lib/measure.sh"
 . "$top/tests/lib/proxies.sh"
 need_root tests/bench/proxy.sh
 need_packages haproxy:haproxy nginx:nginx-light wrk:wrk ab:apache2-utils ip:iproute2 python3:python3-minimal

@@ -100,19 +100,16 @@ PYTHON
 )
 for tag in one three; do registry_push "oci:$node_dir/layout:$tag" "$address/bench:$tag" in_netns 1; done
 
-micros() { printf '%s' "${EPOCHREALTIME/./}"; }
-status_kib() { awk -v key="$1:" '$1 == key { print $2 }' "/proc/$node_pid/status"; }
-
 # Pulls a tag, and sets `took` to the microseconds and `added` to the KiB of additional peak memory.
 pull() {
   local before from
   sync
   echo 5 >"/proc/$node_pid/clear_refs"
-  before=$(status_kib VmRSS)
+  before=$(memory_kib 1 VmRSS)
   from=$(micros)
   "$skep" pull -q "$address/bench:$1" >/dev/null
   took=$(($(micros) - from))
-  added=$(($(status_kib VmHWM) - before))
+  added=$(($(memory_kib 1 VmHWM) - before))
 }
 
 # The median, minimum and maximum of a column of the results.

@@ -43,10 +43,6 @@ last_replica_started() {
   date -u -d "$started" +%s.%N
 }
 
-leader_machine() {
-  api_of 1 /nodes | jq -er '.[] | select(.ManagerStatus.Leader) | .ManagerStatus.Addr | capture("(?<n>[0-9]+):").n'
-}
-
 # Starting many nodes on few cores can starve the managers, and so cause an election.
 retry() {
   local deadline=$((SECONDS + 60))

@@ -25,7 +25,7 @@ task_ip() { task_of "$1" | jq -r '.NetworksAttachments[-1].Addresses[0] | split(
 
 # Runs the servers on pi1, and a client's task on the given node, whose process ID goes to `client`.
 deploy() {
-  local root=$swarm_dir/image n
+  local root=$swarm_dir/image
   swarm_init worker
   install_programs "$root" /usr/bin/redis-server "$postgres"/bin/{postgres,initdb} "$postgres"/lib/{plpgsql,dict_snowball}.so
   mkdir -p "$root"/{etc,usr/share/{postgresql,zoneinfo}}
@@ -33,7 +33,7 @@ deploy() {
   install -d -m 777 "$root/data"
   echo 'postgres:x:70:70::/:/bin/sh' >"$root/etc/passwd"
   pack_image "$root" servers:1 "{\"Env\": [\"PATH=/bin:/usr/bin:$postgres/bin\"]}" "$(api_of 1 /version | jq -r .Arch)"
-  for n in 1 2; do on "$n" image load -q -i "$root.tar" >/dev/null; done
+  load_image "$root.tar"
   on 1 network create back >/dev/null
   create 1 --name redis servers:1 redis-server --protected-mode no --save ''
   create "$1" --name client servers:1 sleep 100000

@@ -58,16 +58,12 @@ run() {
   output=$(SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock timeout 1800 "$SKEP" "$@" 2>&1) || die "skep $*: $output"
 }
 
-calculate() { awk "BEGIN { printf \"%.2f\", $1 }"; }
-median() { printf '%s\n' "$@" | percentiles | cut -d' ' -f1; }
 p99() { percentiles | cut -d' ' -f2; }
-now_ms() { echo $((${EPOCHREALTIME/./} / 1000)); }
 has_part() { [[ $parts == *$1* ]]; }
 volume_dir() { echo "$swarm_dir/$holder/data/volumes/data/_data"; }
 disk_of() { findmnt -no SOURCE "$swarm_dir/$1/data"; }
 sync_disks() { sync -f "$swarm_dir"/[23]/data; }
 sql() { psql -XqAt -c "$1"; }
-memory_kib() { awk -v key="$2:" '$1 == key { print $2 }' "/proc/${swarm_pids[$1]}/status"; }
 sent_bytes() { awk '$1 == "eth0:" { print $10 }' "/proc/${swarm_pids[holder]}/net/dev"; }
 written_kib() { awk '{ printf "%.0f\n", $7 / 2 }' "/sys/block/$(basename "$(disk_of "$1")")/stat"; }
 
@@ -88,7 +84,7 @@ start_cluster() {
     losetup --direct-io=on "$(disk_of "$n")"
   done
   swarm_init worker worker
-  load_image >/dev/null
+  load_postgres_image
   export PGHOST=$shared
   run node update --availability pause "pi$standby"
   run "${create[@]}" -d --name db --mount "type=bind,src=$shared,dst=/shared" postgres:local \

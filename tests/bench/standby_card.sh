@@ -53,11 +53,11 @@ scenario=$1 topology=one-worker figures=/dev/null seconds=$((${MINUTES:-30} * 60
 
 # Replaces the images of the boards' scenarios.
 load_board_images() {
-  local root=$swarm_dir/writer n
+  local root=$swarm_dir/writer
   install_programs "$root" /usr/bin/sqlite3
   insert "${ROWS:-10}" >"$root/insert.sql"
   pack_image "$root" writer:local '{"StopSignal": "SIGKILL"}' "$(api_of 1 /version | jq -r .Arch)"
-  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar" >/dev/null; done
+  load_image "$root.tar"
 }
 
 print_cluster() { on 1 volume standby ls; }

@@ -28,8 +28,6 @@ skep=${SKEP:-$(release_binary)}
 # The measured times must not include the start of `timeout`.
 cli_timeout=
 
-micros() { printf '%s' "${EPOCHREALTIME/./}"; }
-
 # Median and p99 in milliseconds of the microseconds in a file, as a line named $1.
 told() {
   local p50 p99

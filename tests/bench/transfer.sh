@@ -35,7 +35,6 @@ start_cluster() {
 }
 
 node_id() { api_of "$1" /info | jq -r .Swarm.NodeID; }
-memory_kib() { awk -v key="$2:" '$1 == key { print $2 }' "/proc/${swarm_pids[$1]}/status"; }
 down_count() { cat "$swarm_dir"/[123]/log | grep -c 'is Down' || :; }
 
 raft_term() {

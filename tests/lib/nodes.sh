@@ -189,6 +189,14 @@ exec_on() {
   exec nsenter "--net=/run/netns/$swarm_ns$1" unshare --uts sh -c 'hostname "$0" && exec "$@"' "$hostname_prefix$1" "${@:2}"
 }
 
+# Loads an image archive on the given nodes, or on all.   usage: load_image ARCHIVE [NODE…]
+load_image() {
+  local archive=$1 n
+  shift
+  [ $# != 0 ] || set -- "${nodes[@]}"
+  for n; do on "$n" image load -i "$archive" >/dev/null; done
+}
+
 # usage: assert_refused TEXT COMMAND…
 assert_refused() {
   local output
@@ -221,6 +229,11 @@ swarm_ready() {
   done
 }
 
+# Prints the number of the node that node 1 reports as the leader.
+leader_machine() {
+  api_of 1 /nodes | jq -er '.[] | select(.ManagerStatus.Leader) | .ManagerStatus.Addr | capture("(?<n>[0-9]+):").n'
+}
+
 # All nodes leave the swarm. Their daemons keep running.
 swarm_reset() {
   local n
@@ -231,6 +244,9 @@ swarm_reset() {
 
 # A subshell or `skep upgrade` may have restarted the daemon, so swarm_pids can be stale.
 daemon_pid() { pgrep -of "daemon --data-root $swarm_dir/$1/"; }
+
+# Prints a field of the status of a node's daemon.   usage: memory_kib NODE VmRSS|VmHWM
+memory_kib() { awk -v key="$2:" '$1 == key { print $2 }' "/proc/${swarm_pids[$1]}/status"; }
 
 # Prints the processes of skep and runc on a node, and the first process of each container.
 node_processes() {

@@ -82,8 +82,6 @@ one_run() { # case, proxy → "requests/s p99_ms cpu_us errors"
     END { printf "%.0f %.2f %.1f %d\n", rate, p99, (count ? ns / count / 1000 : 0), errors }' "$work/wrk.out"
 }
 
-median() { sort -n | awk '{ v[NR] = $1 } END { if (NR) print NR % 2 ? v[(NR + 1) / 2] : (v[NR / 2] + v[NR / 2 + 1]) / 2 }'; }
-
 # Half of what lies between the best and the worst run, in percent of the median.
 spread() { sort -n | awk '{ v[NR] = $1 } END { m = v[int((NR + 1) / 2)]; printf "%.0f", m ? 50 * (v[NR] - v[1]) / m : 0 }'; }
 
@@ -101,7 +99,7 @@ against() { # case, names
   local name field
   for field in 3 4 5; do
     for name in ${2//,/ }; do
-      round_ratios "$1" "$name" $field | median
+      median $(round_ratios "$1" "$name" $field)
     done | sort -n | if [ $field = 3 ]; then head -n 1; else tail -n 1; fi
   done | awk '$1 != "" { text = text (text ? " · " : "") sprintf("%.2f", $1) } END { printf " | %-20s", text }'
 }
@@ -125,8 +123,8 @@ compare_proxies() {
     for proxy in $PROXIES; do
       lines=$(awk -v c="$case" -v p="$proxy" '$1 == c && $2 == p' "$results")
       errors=$(cut -d' ' -f6 <<<"$lines" | sort -n | tail -1)
-      text="$(cut -d' ' -f3 <<<"$lines" | median) ±$(cut -d' ' -f3 <<<"$lines" | spread)%"
-      text+=" · $(cut -d' ' -f4 <<<"$lines" | median) · $(cut -d' ' -f5 <<<"$lines" | median)"
+      text="$(median $(cut -d' ' -f3 <<<"$lines")) ±$(cut -d' ' -f3 <<<"$lines" | spread)%"
+      text+=" · $(median $(cut -d' ' -f4 <<<"$lines")) · $(median $(cut -d' ' -f5 <<<"$lines"))"
       [ "$errors" = 0 ] || text+=" (${errors} err)"
       printf ' | %-31s' "$text"
     done

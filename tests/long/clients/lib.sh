@@ -32,12 +32,6 @@ eventually() { poll prints "$@" || expect "$@"; }
 # Packs the directory images/NAME as the image NAME:1.   usage: pack NAME CONFIG_JSON
 pack() { pack_image "$swarm_dir/images/$1" "$1:1" "$2" "$(api_of 1 /version | jq -r .Arch)"; }
 
-# usage: load_image NAME NODE…
-load_image() {
-  local n
-  for n in "${@:2}"; do on "$n" image load -q -i "$swarm_dir/images/$1.tar" >/dev/null; done
-}
-
 # The image web:1 serves $MESSAGE on port 80, and reports each SIGUSR1 in its log.
 pack_web_image() {
   local root=$swarm_dir/images/web applet
@@ -72,5 +66,5 @@ remove_everything() {
   for name in $(on 1 service ls -q); do on 1 service rm "$name" >/dev/null; done
   wait_for "the removal of all containers" has_no_containers
   on 1 network prune --force >/dev/null
-  load_image web 1 2 3
+  load_image "$swarm_dir/images/web.tar"
 }

@@ -7,7 +7,7 @@ stage_traefik() {
   # Traefik needs the dynamic loader, but ldd does not list it.
   install_programs "$swarm_dir/images/traefik" /usr/bin/env
   pack traefik '{"Entrypoint": ["/traefik"]}'
-  load_image traefik 1
+  load_image "$swarm_dir/images/traefik.tar" 1
   local socket
   for socket in /var/run/docker.sock /var/run/docker-readonly.sock; do
     check_docker_provider $socket

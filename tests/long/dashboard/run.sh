@@ -15,12 +15,12 @@ export SKEP CHROMIUM SCREENSHOTS=$top/target/long/dashboard
 mkdir -p "$SCREENSHOTS"
 isolate "$@"
 
-load_image() {
-  local root=$swarm_dir/${1//[\/:]/-} n
+load_shop_image() {
+  local root=$swarm_dir/${1//[\/:]/-}
   install -D /bin/busybox "$root/bin/sh"
   ln -s sh "$root/bin/sleep"
   pack_image "$root" "$1" '{"Cmd": ["sleep", "1d"], "Env": ["PATH=/bin"]}' "$(dpkg --print-architecture)"
-  for n in 1 2 3; do on "$n" load --input "$root.tar" >/dev/null; done
+  load_image "$root.tar"
 }
 
 check_listen_warning() {
@@ -38,7 +38,7 @@ test_cluster() {
   start_nodes 3
   check_listen_warning
   swarm_init manager manager
-  for image in web:1 web:2 api:1 db:1; do load_image "shop/$image"; done
+  for image in web:1 web:2 api:1 db:1; do load_shop_image "shop/$image"; done
   echo hunter2 | on 1 secret create hunter2 - >/dev/null
   on 1 stack deploy --detach=false --resolve-image never -c tests/long/dashboard/compose.yaml shop >/dev/null
   SWARM_DIR=$swarm_dir SWITCH_NETNS=${swarm_ns}b node --test-reporter=spec tests/long/dashboard/cluster.test.js

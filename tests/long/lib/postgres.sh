@@ -13,8 +13,8 @@ need_skep debug
 
 # Also creates $shared, which both programs mount at /shared. The image includes $extra_programs
 # and the files that are already in $swarm_dir/image.
-load_image() {
-  local root=$swarm_dir/image n
+load_postgres_image() {
+  local root=$swarm_dir/image
   local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
   shared=$swarm_dir/shared
   install -d -m 777 "$shared"
@@ -52,7 +52,7 @@ SCRIPT
     '{"User": "999", "StopSignal": "SIGINT", "Volumes": {"'"$pgdata"'": {}},
       "Env": ["PGDATA='"$pgdata"'", "PATH=/bin:/usr/bin:'"$postgres"'/bin"]}' \
     "$(api_of 1 /version | jq -r .Arch)"
-  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar"; done
+  load_image "$root.tar"
 }
 
 has_grown() { [ "$(wc -l <"$shared/acknowledged")" -gt "$1" ]; }

@@ -199,7 +199,7 @@ has_three_voters() {
 start_nodes 3
 swarm_init worker worker
 {
-  load_image
+  load_postgres_image
   on 1 network create back
   deploy
   on 1 service create -d --no-resolve-image --network back --name client --stop-signal KILL \

@@ -30,7 +30,7 @@ extra_programs=("$postgres/bin/pg_dump")
 start_nodes 3
 swarm_init manager manager
 install -d -o 999 "$swarm_dir"/image/{dumps,shared}
-load_image >/dev/null
+load_postgres_image
 cat >"$swarm_dir/compose.yaml" <<YAML
 name: app
 services:

@@ -238,7 +238,7 @@ fault_move_full_disk() {
 
 start_nodes 3
 swarm_init manager manager
-load_image >/dev/null
+load_postgres_image
 deploy >/dev/null
 verify
 say "SEED=$seed, the database is on pi$(db_node)"

@@ -56,7 +56,7 @@ ip -n "${swarm_ns}b" link set br0 address 02:00:00:00:01:00
 ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0
 ip -n "${swarm_ns}b" link set lo up
 registry_start "$swarm_dir/registry" "$registry" nsenter "--net=/run/netns/${swarm_ns}b"
-load_image >/dev/null
+load_postgres_image
 data=$swarm_dir/shop/data
 install -d -o 999 -g 999 -m 700 "$data"
 cat >"$swarm_dir/shop/compose.yaml" <<COMPOSE

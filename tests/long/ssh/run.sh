@@ -65,20 +65,18 @@ CONFIG
   wait_for "sshd" grep -q 'Server listening' "$ssh_dir/sshd.log"
 }
 
-peak_kib() { awk '/^VmHWM/ { print $2 }' "/proc/${swarm_pids[1]}/status"; }
-
 # An image passes through pipes in both directions, although the client may use only half its size.
 check_image_stream() {
   local before growth
   mkdir "$ssh_dir/large"
   truncate -s 128M "$ssh_dir/large/zeros"
   pack_image "$ssh_dir/large" large:1 '{}' "$(api_of 1 /version | jq -r .Arch)"
-  before=$(peak_kib)
+  before=$(memory_kib 1 VmHWM)
   expect "an image is loaded from a pipe" "Loaded image: large:1" \
     "$(ulimit -d 65536 && remote image load < <(cat "$ssh_dir/large.tar"))"
   expect "an image is saved to a pipe" "$(on 1 image save large:1 | cksum)" \
     "$(ulimit -d 65536 && remote image save large:1 | cksum)"
-  growth=$(($(peak_kib) - before))
+  growth=$(($(memory_kib 1 VmHWM) - before))
   [ $growth -lt 16384 ] || die "the daemon's peak memory grew by $growth KiB"
   say "ok: the daemon's peak memory grew by $growth KiB"
   remote image rm large:1 >/dev/null

@@ -97,7 +97,7 @@ done
 wait
 SCRIPT
   extra_programs=(/usr/bin/sqlite3 "$postgres/lib/amcheck.so")
-  load_image
+  load_postgres_image
 }
 
 # The services share volumes, which puts all volumes into one group.

@@ -52,7 +52,7 @@ run_daemon() {
 on() { SKEP_HOST=unix://$swarm_dir/$1/exec/skep.sock timeout 300 "$swarm_dir/$1/skep" "${@:2}"; }
 
 load_nginx_image() {
-  local root=$swarm_dir/nginx file n
+  local root=$swarm_dir/nginx file
   rm -rf "$root"*
   mkdir -p "$root"/{etc/nginx,run,var/lib/nginx,var/log/nginx,pages}
   for file in /bin/busybox /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*'); do
@@ -72,7 +72,7 @@ http {
 CONFIG
   sed 's|root /pages;|location / { proxy_pass http://web; }|' "$root/etc/nginx/nginx.conf" >"$root/front.conf"
   pack_image "$root" nginx:local '{"Cmd": ["/usr/sbin/nginx"]}' "$(api_of 1 /version | jq -r .Arch)"
-  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar"; done
+  load_image "$root.tar"
 }
 
 create() { on "$1" service create -d --no-resolve-image "${@:2}"; }

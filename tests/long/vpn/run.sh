@@ -152,7 +152,7 @@ check_client_with_lan() { OUTBOUND=10.9.1.0/24 check_client; }
 start_nodes 3
 root=$swarm_dir/image failures=0
 swarm_init worker worker
-load_image
+load_vpn_image
 start_outside
 for group; do
   earlier_failures=$failures

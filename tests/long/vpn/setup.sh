@@ -13,8 +13,8 @@ openvpn_config() {
     "peer-fingerprint $(openssl x509 -in "$cert" -noout -fingerprint -sha256 | cut -d= -f2)"
 }
 
-load_image() {
-  local name n
+load_vpn_image() {
+  local name
   mkdir -p "$root"/{etc,tmp}
   install_programs "$root" /usr/sbin/{dnsmasq,openvpn} /usr/bin/curl /bin/ip
   install_iptables "$root"
@@ -24,7 +24,7 @@ load_image() {
   printf '%s\n' root:x:0:0::/:/bin/sh nobody:x:65534:65534::/:/bin/sh >"$root/etc/passwd"
   openvpn_config >"$root/etc/openvpn.conf"
   pack_image "$root" vpn-test:1 '{"Cmd": ["peer"], "Env": ["PATH=/bin:/usr/bin:/usr/sbin"]}' "$(dpkg --print-architecture)"
-  for n in "${nodes[@]}"; do on "$n" load -i "$root.tar" >/dev/null; done
+  load_image "$root.tar"
 }
 
 # The switch has the addresses of all other hosts, except for a laptop at 10.9.1.4:

@@ -1,8 +1,6 @@
 # shellcheck shell=bash disable=SC2154 # nodes.sh, postgres.sh and boards.sh set variables.
 # Observes the boards: their tasks, elections, connections, HTTP requests and commands.
 
-now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
-
 # Prints a service's running tasks on each board as pi1 knows them, such as 3/3/3.
 placement() {
   local tasks

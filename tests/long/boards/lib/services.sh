@@ -5,18 +5,18 @@
 need_packages mosquitto:mosquitto mosquitto_sub:mosquitto-clients
 
 load_board_images() {
-  local root=$swarm_dir/web n
+  local root=$swarm_dir/web
   install_programs "$root" /usr/bin/true
   install -d -m 1777 "$root/tmp"
   cp tests/long/boards/image/web.sh "$root"
   pack_image "$root" web:local '{"Cmd": ["sh", "/web.sh"]}' "$(api_of 1 /version | jq -r .Arch)"
-  for n in "${nodes[@]}"; do on "$n" image load -i "$root.tar" >/dev/null; done
+  load_image "$root.tar"
 
-  # shellcheck disable=SC2034 # load_image reads it.
+  # shellcheck disable=SC2034 # load_postgres_image reads it.
   extra_programs=(/usr/sbin/mosquitto /usr/bin/mosquitto_{pub,sub})
   cp -r tests/long/boards/image "$swarm_dir/image"
   install -d -m 1777 "$swarm_dir"/image/{tmp,mosquitto}
-  load_image >/dev/null
+  load_postgres_image
 }
 
 # usage: create_service NAME [OPTION…] IMAGE [COMMAND…]

@@ -2,8 +2,6 @@
 # Patience with short outages must not slow down a real failover. A board loses power three times, and
 # with three managers the leader does too. The medians must be within the budgets of 3 s and 1 s.
 
-median() { printf '%s\n' "$@" | sort -n | sed -n "$((($# + 1) / 2))p"; }
-
 runs_on_survivors() { [ $(($(placement "$1" | cut -d/ -f"$survivors" | tr / +))) = 3 ]; }
 
 # The rest of board_off needs CPU time, so only the link goes down during a measurement.
