@@ -2,10 +2,6 @@
 
 use std::path::Path;
 
-/// The container label that selects [`ApiView::Cluster`], and its value.
-pub const LABEL_VIEW: &str = "skep.api.view";
-pub const VIEW_CLUSTER: &str = "cluster";
-
 /// Whose containers a socket lists and reports events of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApiView {

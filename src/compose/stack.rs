@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use skep_model::dependency::Dependency;
 use skep_model::engine::Labels;
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::ServiceSpec;
@@ -116,38 +117,6 @@ impl_debug!(Build { context, .. });
 pub struct Standby {
     pub origin: Origin,
     pub request: StandbyRequest,
-}
-
-/// An entry of `depends_on`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dependency {
-    /// The full name of the service.
-    pub service: String,
-    pub condition: Condition,
-    /// If false, the dependent is deployed even if the dependency fails.
-    pub required: bool,
-    /// The dependent restarts when a deploy replaces the dependency's tasks.
-    pub restart: bool,
-}
-
-/// What a dependent waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
-    Started,
-    Healthy,
-    Completed,
-}
-
-impl Condition {
-    /// The names in a file, in the order of the variants.
-    pub(crate) const NAMES: [&str; 3] =
-        ["service_started", "service_healthy", "service_completed_successfully"];
-
-    /// An unknown name means the default.
-    pub fn from_name(name: &str) -> Self {
-        let mut others = [Self::Healthy, Self::Completed].into_iter();
-        others.find(|it| Self::NAMES[*it as usize] == name).unwrap_or(Self::Started)
-    }
 }
 
 /// When a deploy asks the registry for an image's digest.

@@ -7,6 +7,7 @@ use skep_base::id::{
 use skep_base::time::Wall;
 use skep_model::cluster::Cluster;
 use skep_model::entry::{Change, Entry};
+use skep_model::label::Label;
 use skep_model::name::Name;
 use skep_model::network::{Network, Subnet};
 use skep_model::node::{Node, NodeDescription, NodeSpec};
@@ -59,10 +60,11 @@ pub(crate) fn port(published: u16, mode: PublishMode) -> Port {
 }
 
 /// A writable mount of a named volume with these volume labels.
-pub(crate) fn volume(name: &str, labels: &[(&str, &str)]) -> Mount {
-    let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let (name, labels) = (name.to_owned(), labels.collect());
-    let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
+pub(crate) fn volume(name: &str, flags: &[(Label<bool>, bool)]) -> Mount {
+    let mut labels = Labels::new();
+    flags.iter().for_each(|(label, value)| label.set(&mut labels, *value));
+    let kind =
+        MountKind::Volume { name: name.to_owned(), labels, no_copy: false, subpath: String::new() };
     Mount::new("/data".to_owned(), false, kind)
 }
 

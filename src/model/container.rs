@@ -7,12 +7,11 @@
 use serde::{Deserialize, Serialize};
 use skep_base::id::TaskId;
 
-use super::compose_labels::{
-    COMPOSE_VERSION, CONFIG_FILES, CONFIG_HASH, CONTAINER_NUMBER, DEPENDS_ON, VERSION, WORKING_DIR,
-};
+use super::compose_labels::{COMPOSE_VERSION, CONTAINER_NUMBER, VERSION, WORKING_DIR};
 use super::kind::{ServiceKind, StartMode};
 use super::service::{Labels, Mode, Service, ServiceSpec};
 use super::task::{Task, TaskState};
+use crate::label;
 
 /// The feature level that the cluster and the container's node need.
 pub const LEVEL: u32 = 11;
@@ -114,16 +113,16 @@ impl Task {
 
     /// Adds the labels that Docker Compose reads. In the spec, they would replace running tasks.
     pub(super) fn add_compose_labels(&self, labels: &mut Labels) {
-        let of_service = |key| self.service_labels.get(key).cloned();
-        let directory = |files: String| Some(files.split(',').next()?.rsplit_once('/')?.0.into());
-        let derived = [
-            (CONTAINER_NUMBER, (!self.kind().is_one_off()).then(|| self.slot.max(1).to_string())),
-            (CONFIG_HASH, Some(self.container_id().to_string())),
-            (CONFIG_FILES, of_service(CONFIG_FILES)),
-            (WORKING_DIR, of_service(CONFIG_FILES).and_then(directory)),
-            (DEPENDS_ON, of_service(DEPENDS_ON)),
-            (VERSION, Some(COMPOSE_VERSION.to_owned())),
-        ];
-        labels.extend(derived.into_iter().filter_map(|(key, it)| Some((key.to_owned(), it?))));
+        label::CONFIG_HASH.set(labels, &self.container_id().to_string());
+        label::CONFIG_FILES.copy(&self.service_labels, labels);
+        label::DEPENDS_ON.copy(&self.service_labels, labels);
+        labels.insert(VERSION.to_owned(), COMPOSE_VERSION.to_owned());
+        if !self.kind().is_one_off() {
+            labels.insert(CONTAINER_NUMBER.to_owned(), self.slot.max(1).to_string());
+        }
+        let files = label::CONFIG_FILES.get(&self.service_labels).unwrap_or_default();
+        if let Some((directory, _name)) = files.first().and_then(|path| path.rsplit_once('/')) {
+            labels.insert(WORKING_DIR.to_owned(), directory.to_owned());
+        }
     }
 }

@@ -3,12 +3,12 @@
 //! Released versions store this in labels. Only this module reads and writes those.
 
 use super::compose_labels::{
-    AUTO_REMOVE, AWAIT_CLIENT, CREATE_ONLY, ONE_OFF, PROJECT, SERVICE, STANDALONE,
-    project_and_service,
+    AUTO_REMOVE, AWAIT_CLIENT, CREATE_ONLY, STANDALONE, project_and_service,
 };
 use super::engine;
 use super::service::{Labels, ServiceSpec};
 use super::task::Task;
+use crate::label;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceKind {
@@ -28,7 +28,7 @@ impl ServiceKind {
     /// The labels of a container show whether it is from Compose or one-off, but not more.
     #[must_use]
     pub fn of(labels: &Labels) -> Self {
-        let is_one_off = labels.get(ONE_OFF).is_some_and(|value| value == "True");
+        let is_one_off = label::ONE_OFF.get(labels) == Some(label::OneOff(true));
         match (is_one_off, labels.contains_key(STANDALONE)) {
             _ if project_and_service(labels).is_none() => Self::Swarm,
             (false, false) => Self::Compose,
@@ -125,13 +125,15 @@ impl engine::service::ServiceSpec {
 
     /// Makes it the service `key` of a Compose project.
     pub fn mark_compose(&mut self, project: &str, key: &str) {
-        for (label, value) in [(PROJECT, project), (SERVICE, key), (ONE_OFF, "False")] {
-            self.label_with_container(label, value);
+        for labels in self.own_and_container_labels() {
+            super::compose_labels::mark(labels, project, key, false);
         }
     }
 
     pub fn mark_one_off(&mut self, removes_itself: bool) {
-        self.label_with_container(ONE_OFF, "True");
+        for labels in self.own_and_container_labels() {
+            label::ONE_OFF.set(labels, label::OneOff(true));
+        }
         self.labels.extend(removes_itself.then(|| (AUTO_REMOVE.to_owned(), "true".to_owned())));
     }
 
@@ -139,10 +141,8 @@ impl engine::service::ServiceSpec {
         self.labels.insert(STANDALONE.to_owned(), "true".to_owned());
     }
 
-    fn label_with_container(&mut self, key: &str, value: &str) {
-        let container = self.task_template.container_spec.get_or_insert_default();
-        container.labels.insert(key.to_owned(), value.to_owned());
-        self.labels.insert(key.to_owned(), value.to_owned());
+    fn own_and_container_labels(&mut self) -> [&mut Labels; 2] {
+        [&mut self.labels, &mut self.task_template.container_spec.get_or_insert_default().labels]
     }
 }
 

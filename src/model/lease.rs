@@ -32,10 +32,6 @@ pub const EXTENDED_LEVEL: u32 = 11;
 /// is `true` for a short lease, and `stop_after` for an extended one.
 pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
 
-/// The service label with the failover delay of a standby that a deploy is about to add. Without it,
-/// the first task would restart for its lease just after its start.
-pub const LABEL_FAILOVER_AFTER: &str = "skep.standby.failover-after";
-
 /// The limit of `stop_after`, and of the grace period, in an extended lease. A manual promotion has
 /// to wait for both, so longer ones are cut to this.
 const EXTENSION_MAX: Span = Span::from_secs(600);

@@ -7,34 +7,7 @@
 use super::protocol::delivery::clean_path;
 use super::service::{ContainerSpec, Labels, Mount, MountKind};
 use super::task::Task;
-
-/// Docker's label for the stack that an object belongs to.
-pub const LABEL_NAMESPACE: &str = "com.docker.stack.namespace";
-
-/// Docker's label for a service's image as the file names it.
-pub const LABEL_IMAGE: &str = "com.docker.stack.image";
-
-/// The service label with the ID of the node to which a deploy pinned the service by a constraint.
-/// A deploy does that only below feature level 7.
-pub const LABEL_PINNED_NODE: &str = "skep.stack.node";
-
-/// The service label with the ID of the node on which `compose up` wants the service to start. The
-/// scheduler prefers that node while no data decides.
-pub const LABEL_PREFERRED_NODE: &str = "skep.data.node";
-
-/// The service label of a single replica without data that follows its project. It counts the moves of
-/// the project, each of which takes the replica to its preferred node.
-pub const LABEL_MOVES: &str = "skep.data.moves";
-
-/// The volume label with the path that the image declares, on a volume that keeps that path.
-pub const LABEL_IMAGE_PATH: &str = "skep.image-volume";
-
-/// The label in [`Task::service_labels`] that says whether the node keeps the image's volumes.
-pub const LABEL_KEEPS_IMAGE_VOLUMES: &str = "skep.keep-image-volumes";
-
-const PREFIX_BIND: &str = "skep.data.bind.";
-const PREFIX_GROUP: &str = "skep.data.group.";
-const PREFIX_CONSTRAINT: &str = "skep.data.constraint.";
+use crate::label;
 
 /// The labels `skep.data.*` of a service. Each list item is a label with a number as its suffix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,27 +25,18 @@ pub struct DataLabels {
 impl DataLabels {
     #[must_use]
     pub fn read(labels: &Labels) -> Self {
-        let list = |prefix: &str| {
-            let items = labels.iter().filter(|(key, _)| key.starts_with(prefix));
-            items.map(|(_, value)| value.clone()).collect()
-        };
         Self {
-            binds: list(PREFIX_BIND),
-            group: list(PREFIX_GROUP),
-            constraints: list(PREFIX_CONSTRAINT),
+            binds: label::DATA_BINDS.get(labels).cloned().collect(),
+            group: label::DATA_GROUP.get(labels).cloned().collect(),
+            constraints: label::DATA_CONSTRAINTS.get(labels).cloned().collect(),
         }
     }
 
     /// Adds the labels to those of a service that has none of them.
     pub fn write(&self, labels: &mut Labels) {
-        for (prefix, items) in [
-            (PREFIX_BIND, &self.binds),
-            (PREFIX_GROUP, &self.group),
-            (PREFIX_CONSTRAINT, &self.constraints),
-        ] {
-            let numbered = items.iter().enumerate();
-            labels.extend(numbered.map(|(at, item)| (format!("{prefix}{at}"), item.clone())));
-        }
+        label::DATA_BINDS.add(labels, &self.binds);
+        label::DATA_GROUP.add(labels, &self.group);
+        label::DATA_CONSTRAINTS.add(labels, &self.constraints);
     }
 }
 
@@ -124,8 +88,8 @@ impl Task {
     #[must_use]
     pub fn keeps_image_volumes(&self) -> bool {
         let labels = &self.service_labels;
-        let is_first = || self.slot == 1 && labels.contains_key(LABEL_NAMESPACE);
-        labels.get(LABEL_KEEPS_IMAGE_VOLUMES).map_or_else(is_first, |it| it == "true")
+        let is_first = || self.slot == 1 && label::STACK.is_set(labels);
+        label::KEEPS_IMAGE_VOLUMES.get(labels).unwrap_or_else(is_first)
     }
 
     /// The mount that keeps a path which the image declares, unless the task has one at that path.
@@ -137,9 +101,9 @@ impl Task {
             return None;
         }
         let name = path_volume_name(self.service_name.as_str(), &target, self.slot);
-        let mut labels = Labels::from([(LABEL_IMAGE_PATH.to_owned(), target.clone())]);
-        let stack = self.service_labels.get_key_value(LABEL_NAMESPACE);
-        labels.extend(stack.map(|(key, value)| (key.clone(), value.clone())));
+        let mut labels = Labels::new();
+        label::IMAGE_PATH.set(&mut labels, &target);
+        label::STACK.copy(&self.service_labels, &mut labels);
         let kind = MountKind::Volume { name, labels, no_copy: false, subpath: String::new() };
         Some(Mount::new(target, false, kind))
     }
@@ -160,7 +124,7 @@ impl Mount {
     /// Whether this is the mount of [`Task::image_mount`].
     #[must_use]
     pub fn keeps_image_path(&self) -> bool {
-        matches!(&self.kind, MountKind::Volume { labels, .. } if labels.contains_key(LABEL_IMAGE_PATH))
+        matches!(&self.kind, MountKind::Volume { labels, .. } if label::IMAGE_PATH.is_set(labels))
     }
 }
 

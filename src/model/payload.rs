@@ -7,6 +7,7 @@ use skep_base::id::{ConfigId, SecretId};
 use super::as_written::AsWritten;
 use super::object::Meta;
 use super::service::Labels;
+use crate::label;
 
 /// Size limit of a secret (swarmkit `api/validation/secrets.go`).
 pub const SECRET_BYTES_MAX: usize = 500 << 10;
@@ -69,7 +70,7 @@ impl PayloadKind {
 
     /// Like [`Self::check_size`], but an object of a stack may be empty, as in Docker Compose.
     pub fn check_data(self, data: &[u8], labels: &Labels) -> Result<(), String> {
-        if data.is_empty() && labels.contains_key(super::local_data::LABEL_NAMESPACE) {
+        if data.is_empty() && label::STACK.is_set(labels) {
             return Ok(());
         }
         self.check_size(data.len())

@@ -9,12 +9,11 @@ use skep_base::encoding::schema::Since;
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::{NodeId, ResourceId, ServiceId};
 
-use super::compose_labels::{CONFIG_FILES, ONE_OFF, PROJECT, SERVICE};
-use super::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
 use super::resource::{PAYLOAD_BYTES_MAX, Resource};
 use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
 use super::update_labels;
+use crate::label;
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
@@ -24,9 +23,6 @@ pub const LEVEL: u32 = 12;
 
 /// The feature level from which a record has [`ProjectRecord::history`].
 pub const HISTORY_LEVEL: u32 = 13;
-
-/// The label of a removed service whose image comes from a backup. The next deploy takes no other.
-pub const LABEL_RESTORED: &str = "skep.restored";
 
 /// The most records. A further one replaces the one that [`evicted`] names.
 pub const RECORDS_MAX: usize = 256;
@@ -118,13 +114,20 @@ impl ProjectRecord {
     pub fn add(&mut self, spec: &ServiceSpec) {
         let mut labels = spec.labels.clone();
         labels.retain(|key, _| {
-            [LABEL_NAMESPACE, LABEL_IMAGE, PROJECT, SERVICE, ONE_OFF, CONFIG_FILES]
-                .contains(&key.as_str())
+            [
+                label::STACK.name,
+                label::FILE_IMAGE.name,
+                label::PROJECT.name,
+                label::SERVICE.name,
+                label::ONE_OFF.name,
+                label::CONFIG_FILES.name,
+            ]
+            .contains(&key.as_str())
                 || key.starts_with(update_labels::PREFIX)
         });
         let is_outside = |mount: &Mount| match &mount.kind {
             MountKind::Bind { .. } | MountKind::BindReadOnly { .. } => true,
-            MountKind::Volume { labels, .. } => !labels.contains_key(LABEL_NAMESPACE),
+            MountKind::Volume { labels, .. } => !label::STACK.is_set(labels),
             MountKind::Tmpfs { .. } => false,
         };
         let container = &spec.task.container;
@@ -178,7 +181,7 @@ mod tests {
             name: "shop_db".to_owned(),
             image: "db:1".to_owned(),
             placement: Placement { constraints, ..Placement::default() },
-            labels: [(SERVICE.to_owned(), "db".to_owned())].into(),
+            labels: [(label::SERVICE.name.to_owned(), "db".to_owned())].into(),
             has_outside_data: true,
         };
         let (node, excluded) = (Some(NodeId::new(2)), vec!["shop_cache".to_owned()]);

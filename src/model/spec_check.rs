@@ -15,8 +15,8 @@ use super::service::{
     ContainerSpec, DeviceRule, EndpointMode, Mode, Mount, MountKind, Port, Protocol, PublishMode,
     RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, check_tmpfs_option,
 };
-use super::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 use super::volume_options::MountOptions;
+use crate::label;
 
 /// Smallest CPU limit or reservation: 0.001 of a CPU.
 pub(crate) const NANO_CPUS_MIN: u64 = 1_000_000;
@@ -228,7 +228,7 @@ fn check_volume(mount: &Mount) -> Result<(), SpecError> {
     if let Err(reason) = MountOptions::parse(&mount.driver_options) {
         return reject(format!("invalid mount config for type \"volume\": {reason}"));
     }
-    for label in [LABEL_PINNED, LABEL_SHAREABLE] {
+    for label in [label::PINNED.name, label::SHAREABLE.name] {
         if let Some(value) = labels.get(label).filter(|it| *it != "true" && *it != "false") {
             return reject(format!(
                 "invalid mount config for type \"volume\": label {label} must be \"true\" or \
@@ -479,7 +479,7 @@ mod tests {
 
     #[test]
     fn a_bad_volume_label_is_refused_in_a_request_but_still_decodes() {
-        for label in [LABEL_PINNED, LABEL_SHAREABLE] {
+        for label in [label::PINNED.name, label::SHAREABLE.name] {
             for value in ["true", "false"] {
                 spec_with_label(label, value).validate_request().unwrap();
             }

@@ -58,9 +58,6 @@ const DEFAULT_INTERVAL: Span = Span::from_secs(60);
 pub const DEFAULT_PAUSE_MAX: Span = Span::from_secs(5);
 pub const SHORT_PAUSE: Span = Span::from_millis(250);
 
-/// The prefix of the numbered service labels that name the mounts with `x-skep.standby: false`.
-pub const LABEL_EXCLUDE: &str = "skep.standby.exclude.";
-
 /// A new standby, and a project's backup, leave out larger read-only data unless the user includes it.
 pub const READ_ONLY_BYTES_MAX: u64 = 256 << 20;
 

@@ -7,12 +7,13 @@ use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::time::{Span, Wall};
 
-use super::compose_labels::{CONTAINER_NAME, project_and_service};
+use super::compose_labels::project_and_service;
 use super::container::ContainerStanding;
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
 use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
+use crate::label;
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
@@ -105,8 +106,8 @@ impl Task {
         let Some((project, service)) = project_and_service(labels) else {
             return self.container_name();
         };
-        match labels.get(CONTAINER_NAME) {
-            Some(name) => name.clone(),
+        match label::CONTAINER_NAME.get(labels) {
+            Some(name) => name.to_owned(),
             None if self.kind().is_one_off() => {
                 format!("{project}-{service}-run-{:.12}", self.id.to_string())
             }
@@ -143,9 +144,7 @@ impl Task {
         if self.kind().is_compose() {
             self.add_compose_labels(&mut labels);
         }
-        if let Some(name) = self.service_labels.get(CONTAINER_NAME) {
-            labels.insert(CONTAINER_NAME.to_owned(), name.clone());
-        }
+        label::CONTAINER_NAME.copy(&self.service_labels, &mut labels);
         labels.extend(swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
         labels
     }

@@ -7,6 +7,7 @@ use skep_base::collections::BTreeSet;
 use super::engine::task::Platform;
 use super::image::digest::Digest;
 use super::service::Labels;
+use crate::label;
 
 /// The feature level from which the leader knows these labels.
 pub const LEVEL: u32 = 11;
@@ -15,7 +16,6 @@ pub(crate) const PREFIX: &str = "skep.update.";
 
 const DISABLED: &str = "skep.update.disabled";
 const FAILED_IMAGE: &str = "skep.update.failed-image";
-pub const PREVIOUS_IMAGE: &str = "skep.update.previous-image";
 
 /// Digests, separated by commas.
 const FAILED_MANIFESTS: &str = "skep.update.failed-manifests";
@@ -28,8 +28,6 @@ const PREVIOUS_PLATFORMS: &str = "skep.update.previous-platforms";
 
 /// `STANDBY_ID=TIME,` for each restore point.
 const RESTORE_POINTS: &str = "skep.update.restore-points";
-
-pub const POINT_REQUEST: &str = "skep.update.point-request";
 
 /// The time of a restore point, by the ID of its standby.
 pub type RestorePoints = Labels;
@@ -60,10 +58,10 @@ impl UpdateLabels {
             is_disabled: labels.contains_key(DISABLED),
             failed_image: labels.get(FAILED_IMAGE).cloned(),
             failed_manifests: text(FAILED_MANIFESTS).split(',').flat_map(str::parse).collect(),
-            previous_image: labels.get(PREVIOUS_IMAGE).cloned(),
+            previous_image: label::PREVIOUS_IMAGE.get(labels).map(str::to_owned),
             previous_platforms: serde_json::from_str(text(PREVIOUS_PLATFORMS)).unwrap_or_default(),
             restore_points: points.map(|(id, time)| (id.to_owned(), time.to_owned())).collect(),
-            point_request: labels.get(POINT_REQUEST).cloned(),
+            point_request: label::POINT_REQUEST.get(labels).map(str::to_owned),
         }
     }
 
@@ -81,9 +79,9 @@ impl UpdateLabels {
             (DISABLED, state.is_disabled.then(|| "true".to_owned())),
             (FAILED_IMAGE, state.failed_image),
             (PREVIOUS_PLATFORMS, platforms.filter(|_| state.previous_image.is_some())),
-            (PREVIOUS_IMAGE, state.previous_image),
+            (label::PREVIOUS_IMAGE.name, state.previous_image),
             (RESTORE_POINTS, Some(points.collect()).filter(|it: &String| !it.is_empty())),
-            (POINT_REQUEST, state.point_request),
+            (label::POINT_REQUEST.name, state.point_request),
         ] {
             labels.remove(key);
             labels.extend(value.map(|it| (key.to_owned(), it)));
@@ -138,6 +136,9 @@ mod tests {
         UpdateLabels::edit(&mut written, |it| *it = state);
         assert_eq!(written, labels);
         UpdateLabels::edit(&mut written, UpdateLabels::finish);
-        assert_eq!(Vec::from_iter(written.keys()), [DISABLED, FAILED_IMAGE, POINT_REQUEST]);
+        assert_eq!(
+            Vec::from_iter(written.keys()),
+            [DISABLED, FAILED_IMAGE, label::POINT_REQUEST.name]
+        );
     }
 }

@@ -8,12 +8,6 @@ use skep_base::id::{NodeId, TaskId};
 use super::service::Labels;
 use super::volume_copy::Stamp;
 
-/// With the value `false`, this volume label of a mount lets the task move without its data.
-pub const LABEL_PINNED: &str = "skep.pinned";
-
-/// With the value `true`, this volume label of a mount lets two tasks of a slot write at once.
-pub const LABEL_SHAREABLE: &str = "skep.shareable";
-
 /// The kind of the store resources that hold the claims. Their name is the volume's.
 pub const RESOURCE_KIND: &str = "volume";
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use skep_base::collections::BTreeMap;
 use skep_logic::worker::Container;
-use skep_model::compose_labels::{EXPOSE, parse_ports};
+use skep_model::compose_labels::parse_ports;
 use skep_model::engine::container::{
     EndpointIpam, EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
 };
+use skep_model::label;
 use skep_model::network::{GWBRIDGE, HOST, Network};
 use skep_model::service::PublishMode;
 use skep_model::task::Task;
@@ -19,9 +20,10 @@ const EXPOSED_PORTS_MAX: usize = 1_024;
 
 /// The ports of the image, of `expose` and of the service, such as `80/tcp`.
 pub(super) fn exposed_ports(task: &Task, image_ports: &[String]) -> Vec<String> {
-    let entries = task.spec.container.labels.get(EXPOSE).map_or("", String::as_str).split(',');
+    let entries = label::EXPOSE.get(&task.spec.container.labels).unwrap_or_default();
     let declared = entries
-        .filter_map(parse_ports)
+        .iter()
+        .filter_map(|entry| parse_ports(entry))
         .flat_map(|(range, protocol)| range.map(move |port| format!("{port}/{protocol}")));
     let targets = task.ports.iter().map(|it| format!("{}/{}", it.target, it.protocol));
     declared.take(EXPOSED_PORTS_MAX).chain(targets).chain(image_ports.iter().cloned()).collect()

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use skep_daemon::event_log::{Cursor, EventLog, Record};
-use skep_model::compose_labels::CONTAINER_NAME;
 use skep_model::engine::event::{EventActor, EventMessage};
 use skep_model::event::{Event, Kind, Scope};
+use skep_model::label;
 
 use crate::Api;
 use crate::cluster_view::events::{Sink, merge};
@@ -119,9 +119,11 @@ impl Subscription {
     fn matches(&self, Record { time, event }: &Record) -> bool {
         let filters = &self.filters;
         let names_object = |prefix: &str| {
-            let names = ["name", "com.docker.swarm.task.name", CONTAINER_NAME];
+            let labels = [label::TASK_NAME, label::CONTAINER_NAME];
+            let mut names = labels.iter().filter_map(|label| label.get(&event.attributes));
             event.id.starts_with(prefix)
-                || names.iter().any(|key| event.attribute(key).starts_with(prefix))
+                || event.attribute("name").starts_with(prefix)
+                || names.any(|name| name.starts_with(prefix))
         };
         // `health_status` selects `health_status: healthy`.
         let verb = event.action.split_once(':').map(|(verb, _)| verb);

@@ -6,13 +6,15 @@ use skep_daemon::engine::Engine;
 use skep_logic::data::Catalog;
 use skep_logic::manager::io::View;
 use skep_logic::project::Project;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use skep_model::engine::project::{ProjectChange, RESTORED_SHARED_TAG};
+use skep_model::compose_labels;
+use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::SavedService;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::task::Placement;
-use skep_model::local_data::{LABEL_IMAGE, LABEL_NAMESPACE};
-use skep_model::project_record::{LABEL_RESTORED, RemovedService};
+use skep_model::label;
+use skep_model::label::RestoredTag;
+use skep_model::project_record::RemovedService;
+use skep_model::service::Labels;
 use skep_model::update_labels::UpdateLabels;
 
 use super::deploy_plan::status;
@@ -91,14 +93,12 @@ fn restored_service(
     is_tag_shared: bool,
 ) -> Result<RemovedService, ApiError> {
     let SavedService { key, image, file_image, constraints, platforms } = saved.clone();
-    let labels = [
-        (LABEL_NAMESPACE, project),
-        (PROJECT, project),
-        (SERVICE, &key),
-        (ONE_OFF, "False"),
-        (LABEL_IMAGE, &file_image),
-        (LABEL_RESTORED, if is_tag_shared { RESTORED_SHARED_TAG } else { "true" }),
-    ];
+    let mut labels = Labels::new();
+    compose_labels::mark(&mut labels, project, &key, false);
+    label::STACK.set(&mut labels, project);
+    label::FILE_IMAGE.set(&mut labels, &file_image);
+    label::RESTORED
+        .set(&mut labels, if is_tag_shared { RestoredTag::Shared } else { RestoredTag::Own });
     Ok(RemovedService {
         name: format!("{project}_{key}"),
         image,
@@ -107,7 +107,7 @@ fn restored_service(
             platforms,
             ..<_>::default()
         })?,
-        labels: labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        labels,
         has_outside_data: false,
     })
 }

@@ -8,7 +8,7 @@ use skep_logic::manager::io::{Command, View};
 use skep_logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::service::{Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
@@ -150,7 +150,7 @@ pub(super) fn update(
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
     }
     if service.spec.stopped && spec.as_ref().is_none_or(|it| it.as_spec().stopped) {
-        let stack = service.spec.labels.get(LABEL_NAMESPACE).map_or("PROJECT", String::as_str);
+        let stack = label::STACK.get(&service.spec.labels).unwrap_or("PROJECT");
         warnings.push(format!("the service stays stopped until 'skep compose -p {stack} start'"));
     }
     let image = next.unwrap_or(&service.spec).task.container.image.clone();

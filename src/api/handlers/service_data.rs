@@ -4,7 +4,7 @@
 use skep_logic::manager::io::View;
 use skep_logic::volume_usage::unclaimed_bind_warning;
 use skep_model::image::reference::Reference;
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
 use skep_model::volume_copy::LEVEL;
@@ -32,7 +32,7 @@ pub(super) fn warnings(
 
 /// Whether every node would keep the service's image volumes.
 pub(super) fn keeps_image_volumes(view: &View, spec: &ServiceSpec) -> bool {
-    spec.labels.contains_key(LABEL_NAMESPACE)
+    label::STACK.is_set(&spec.labels)
         && matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 })
         && view.nodes.iter().all(|(node, _)| node.feature_level() >= LEVEL)
 }
@@ -46,7 +46,7 @@ pub(super) fn image_volumes(
     spec: &ServiceSpec,
 ) -> Result<Vec<String>, ApiError> {
     let is_single = |spec: &ServiceSpec| matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 });
-    let starts_keeping = spec.labels.contains_key(LABEL_NAMESPACE) && is_single(spec);
+    let starts_keeping = label::STACK.is_set(&spec.labels) && is_single(spec);
     let current = current.filter(|it| is_single(it) || !starts_keeping);
     let (container, current) = (&spec.task.container, current.map(|it| &it.task.container));
     let is_same =

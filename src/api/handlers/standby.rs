@@ -12,13 +12,13 @@ use skep_logic::standby::lease::failover_obstacle;
 use skep_logic::standby::request::add_command;
 use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
+use skep_model::label;
 use skep_model::node::NodeState;
 use skep_model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
     Settings, Standby, StandbyCommand, Summary,
 };
 use skep_model::status::CANCELLED;
-use skep_model::update_labels::POINT_REQUEST;
 use skep_model::volume::describe;
 
 use super::deploy_plan::status;
@@ -314,7 +314,10 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         name: record.name.clone(),
         data: record.copied.data.clone(),
         excluded: record.excluded.clone(),
-        point_requests: record.copied.images.get(POINT_REQUEST).cloned().unwrap_or_default(),
+        point_requests: label::POINT_REQUEST
+            .get(&record.copied.images)
+            .unwrap_or_default()
+            .to_owned(),
         holder_id: record.copied.holder.to_string(),
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),

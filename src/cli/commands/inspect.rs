@@ -4,6 +4,7 @@
 //! set.
 
 use skep_model::error_code::ErrorCode;
+use skep_model::label;
 
 use crate::args::container::InspectAny;
 use crate::client::{Client, encode};
@@ -103,5 +104,6 @@ fn find<'a>(
 fn is_replica_of(container: &str, service: &str) -> bool {
     let container: serde_json::Value =
         serde_json::from_slice(container.as_bytes()).unwrap_or_default();
-    container["Config"]["Labels"]["com.docker.swarm.service.name"] == service
+    let labels = serde_json::from_value(container["Config"]["Labels"].clone()).unwrap_or_default();
+    label::SERVICE_NAME.get(&labels) == Some(service)
 }

@@ -7,7 +7,7 @@ use skep_model::engine::reflect::Reflect;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::standby::FailureKind;
 
 use crate::client::query::Filters;
@@ -85,7 +85,7 @@ pub(crate) fn removed_services(
 
 /// The filter value that selects the objects of a stack.
 pub(crate) fn label_filter(stack: &str) -> String {
-    format!("{LABEL_NAMESPACE}={stack}")
+    label::STACK.filter(stack)
 }
 
 /// The objects of a stack in the list at `path`.

@@ -1,11 +1,10 @@
 //! Reads the parts of a service's spec that a deploy works with.
 
-use skep_compose::stack::{Condition, Dependency};
-use skep_model::compose_labels;
+use skep_model::dependency::Dependency;
 use skep_model::engine::Labels;
 use skep_model::engine::container_spec::{ContainerSpec, Mount};
 use skep_model::engine::service::ServiceSpec;
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::local_data::path_volume_name;
 
 /// The container of a spec that is being built.
@@ -28,7 +27,7 @@ pub(crate) fn image_of(spec: &ServiceSpec) -> &str {
 /// The service's name in the file. For a one-off task, that of the service which it copies.
 pub(crate) fn key_of(spec: &ServiceSpec) -> &str {
     let unprefixed = || spec.name.strip_prefix(stack_of(&spec.labels)?)?.strip_prefix('_');
-    let label = spec.labels.get(compose_labels::SERVICE).map(String::as_str);
+    let label = label::SERVICE.get(&spec.labels);
     label.or_else(unprefixed).unwrap_or(&spec.name)
 }
 
@@ -39,17 +38,12 @@ pub(crate) fn row_name<'a>(name: &'a str, project: &str) -> &'a str {
 
 /// The dependencies that `compose up` has recorded.
 pub(crate) fn dependencies(spec: &ServiceSpec) -> Vec<Dependency> {
-    let parse = |text: &str| {
-        let mut parts = text.split(':');
-        Some(Dependency {
-            service: format!("{}_{}", stack_of(&spec.labels)?, parts.next()?),
-            condition: Condition::from_name(parts.next()?),
-            restart: parts.next()? == "true",
-            required: parts.next() != Some("optional"),
-        })
-    };
-    let label = spec.labels.get(compose_labels::DEPENDS_ON).map_or("", String::as_str);
-    label.split(',').filter_map(parse).collect()
+    let Some(stack) = stack_of(&spec.labels) else { return Vec::new() };
+    let mut dependencies = label::DEPENDS_ON.get(&spec.labels).unwrap_or_default();
+    for dependency in &mut dependencies {
+        dependency.service = format!("{stack}_{}", dependency.service);
+    }
+    dependencies
 }
 
 pub(crate) const SLOT: &str = "{{.Task.Slot}}";
@@ -62,5 +56,5 @@ pub(crate) fn is_unnamed(mount: &Mount, service: &str) -> bool {
 
 /// The stack that an object belongs to.
 pub(crate) fn stack_of(labels: &Labels) -> Option<&str> {
-    labels.get(LABEL_NAMESPACE).map(String::as_str)
+    label::STACK.get(labels)
 }

@@ -2,7 +2,7 @@
 
 use skep_model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::engine::{Driver, Labels};
-use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
+use skep_model::label;
 
 use super::{csv, value};
 
@@ -81,8 +81,9 @@ fn set_option(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String>
         "volume-subpath" => value.clone_into(&mut volume(mount).subpath),
         "volume-nocopy" => volume(mount).no_copy = flag()?,
         "volume-label" => insert(&mut volume(mount).labels, value),
-        "volume-pinned" => set_label(mount, LABEL_PINNED, flag()?),
-        "volume-shareable" => set_label(mount, LABEL_SHAREABLE, flag()?),
+        // skep's own options are volume labels, which Docker's clients preserve in an update.
+        "volume-pinned" => label::PINNED.set(&mut volume(mount).labels, flag()?),
+        "volume-shareable" => label::SHAREABLE.set(&mut volume(mount).labels, flag()?),
         "volume-driver" => value.clone_into(&mut driver(mount).name),
         "volume-opt" => insert(&mut driver(mount).options, value),
         "tmpfs-size" => {
@@ -102,11 +103,6 @@ fn bind(mount: &mut Mount) -> &mut BindOptions {
 
 fn volume(mount: &mut Mount) -> &mut VolumeOptions {
     mount.volume_options.get_or_insert_default()
-}
-
-/// skep's own options are volume labels, which Docker's clients preserve in an update.
-fn set_label(mount: &mut Mount, label: &str, value: bool) {
-    volume(mount).labels.insert(label.to_owned(), value.to_string());
 }
 
 fn driver(mount: &mut Mount) -> &mut Driver {

@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 
 use skep_base::collections::BTreeMap;
+use skep_model::label;
 use skep_model::network::Subnet;
-use skep_model::service::LABEL_RESERVED_ADDRESSES;
 
 use super::Scope;
 use super::field::Field;
@@ -53,8 +53,8 @@ pub(super) fn reserve(scope: &Scope<'_>, services: &mut [Service]) {
         let addresses = service.entries_at("networks").filter_map(|it| it.1.str_at("ipv4_address"));
         owners.extend(addresses.map(|it| (it.to_owned(), key.as_str())));
     }
-    let list = owners.into_keys().collect::<Vec<_>>().join(",");
+    let list = Vec::from_iter(owners.keys().filter_map(|address| address.parse().ok()));
     for service in services.iter_mut().filter(|_| !list.is_empty()) {
-        service.spec.labels.insert(LABEL_RESERVED_ADDRESSES.to_owned(), list.clone());
+        label::RESERVED_ADDRESSES.set(&mut service.spec.labels, list.clone());
     }
 }

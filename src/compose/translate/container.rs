@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
-use skep_model::compose_labels::{CONTAINER_NAME, EXPOSE, parse_ports};
+use skep_model::compose_labels::parse_ports;
 use skep_model::engine::Labels;
 use skep_model::engine::container_spec::{
     ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Privileges, Ulimit,
 };
 use skep_model::image::reference::Reference;
+use skep_model::label;
 use skep_model::service::HOST_GATEWAY;
 
 use super::field::Field;
@@ -117,10 +118,11 @@ fn labels(scope: &Scope<'_>, service: &Field<'_>) -> Labels {
     }
     let exposed: Vec<_> = service.list("expose").iter().filter_map(exposed_ports).collect();
     let name = service.text("container_name").unwrap_or_default();
-    for (key, value) in [(EXPOSE, exposed.join(",")), (CONTAINER_NAME, name)] {
-        if !value.is_empty() {
-            labels.insert(key.to_owned(), value);
-        }
+    if !exposed.is_empty() {
+        label::EXPOSE.set(&mut labels, exposed);
+    }
+    if !name.is_empty() {
+        label::CONTAINER_NAME.set(&mut labels, &name);
     }
     labels
 }

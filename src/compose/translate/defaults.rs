@@ -1,14 +1,16 @@
 //! What `compose up` and `stack deploy` add to a service, and the warning for the wrong command.
 
-use skep_base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
-use skep_model::compose_labels::{CONFIG_FILES, CONTAINER_NAME, DEPENDS_ON};
+use skep_base::api_access::ApiAccess;
+use skep_base::api_access::ApiView;
+use skep_model::dependency::Dependency;
 use skep_model::engine::service::PortConfig;
+use skep_model::label;
 use skep_model::service::RestartPolicy;
 
 use super::Scope;
 use super::field::Field;
 use crate::node::Node;
-use crate::stack::{Condition, Defaults, Dependency, Service};
+use crate::stack::{Defaults, Service};
 
 /// Adds Compose's labels and defaults to the service that the file calls `key`.
 pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service) {
@@ -18,26 +20,24 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
     // A job's slots start at 0, so the names of its container and volumes cannot
     // be derived from the slot.
     if spec.mode.replicated_job.as_ref().is_some_and(|job| job.total_completions <= Some(1)) {
-        let name = format!("{}-{key}-1", scope.stack);
-        container.labels.entry(CONTAINER_NAME.to_owned()).or_insert(name);
+        if !label::CONTAINER_NAME.is_set(&container.labels) {
+            label::CONTAINER_NAME.set(&mut container.labels, &format!("{}-{key}-1", scope.stack));
+        }
         for mount in &mut container.mounts {
             mount.source = mount.source.replace("{{.Task.Slot}}", "1");
         }
     }
     let has_socket = container.mounts.iter().any(|it| ApiAccess::from_source(&it.source).is_some());
-    if has_socket && spec.mode.replicated.is_some() {
-        container.labels.entry(LABEL_VIEW.to_owned()).or_insert_with(|| VIEW_CLUSTER.to_owned());
+    if has_socket && spec.mode.replicated.is_some() && !label::API_VIEW.is_set(&container.labels) {
+        label::API_VIEW.set(&mut container.labels, ApiView::Cluster);
     }
     let files = scope.project.files.iter().map(|path| super::clean(path).display().to_string());
-    spec.labels.insert(CONFIG_FILES.to_owned(), files.collect::<Vec<_>>().join(","));
-    let describe = |it: &Dependency| {
-        let key = &it.service[scope.stack.len() + 1..];
-        // Compose and earlier releases read only the first three fields.
-        let optional = if it.required { "" } else { ":optional" };
-        format!("{key}:{}:{}{optional}", Condition::NAMES[it.condition as usize], it.restart)
+    label::CONFIG_FILES.set(&mut spec.labels, files.collect());
+    let with_key = |dependency: &Dependency| Dependency {
+        service: dependency.service[scope.stack.len() + 1..].to_owned(),
+        ..dependency.clone()
     };
-    let dependencies: Vec<_> = service.depends_on.iter().map(describe).collect();
-    spec.labels.insert(DEPENDS_ON.to_owned(), dependencies.join(","));
+    label::DEPENDS_ON.set(&mut spec.labels, service.depends_on.iter().map(with_key).collect());
 
     let restart = spec.task_template.restart_policy.get_or_insert_default();
     restart.delay.get_or_insert(RestartPolicy::COMPOSE_DELAY.as_nanos().cast_signed());
@@ -49,8 +49,9 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
 
 /// Adds the label with which `container_name` resolves after a `stack deploy`.
 pub(super) fn apply_swarm(field: &Field<'_>, service: &mut Service) {
-    let name = field.text("container_name").filter(|name| !name.is_empty());
-    service.spec.labels.extend(name.map(|name| (CONTAINER_NAME.to_owned(), name)));
+    if let Some(name) = field.text("container_name").filter(|name| !name.is_empty()) {
+        label::CONTAINER_NAME.set(&mut service.spec.labels, &name);
+    }
 }
 
 fn has_default_source(port: &PortConfig) -> bool {

@@ -1,17 +1,17 @@
 //! Stores a service's `post_start` and `pre_stop` hooks in its labels, so that `stop` and `start` find
 //! them without the file.
 
-use skep_model::compose_labels::{POST_START, PRE_STOP};
 use skep_model::engine::Labels;
 use skep_model::engine::exec::ExecCreate;
+use skep_model::label;
 
 use super::field::Field;
 
 pub(super) fn add_labels(service: &Field<'_>, labels: &mut Labels) {
-    for (key, label) in [("post_start", POST_START), ("pre_stop", PRE_STOP)] {
+    for (key, label) in [("post_start", label::POST_START), ("pre_stop", label::PRE_STOP)] {
         let hooks: Vec<_> = service.list(key).iter().map(request).collect();
         if !hooks.is_empty() {
-            labels.insert(label.to_owned(), serde_json::to_string(&hooks).unwrap_or_default());
+            label.set(labels, hooks);
         }
     }
 }

@@ -6,14 +6,12 @@
 use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::image::reference::Reference;
+use skep_model::label;
 use skep_model::network::Subnet;
-use skep_model::service::sharing::{LABEL_ALLOWED_SUBNETS, SHAREABLE, can_change_routes};
+use skep_model::service::sharing::{SHAREABLE, can_change_routes};
 
 use super::field::Field;
 use crate::node::Value;
-
-/// `true` or `false`. `run --label` sets it on the container.
-const LABEL_KILL_SWITCH: &str = "skep.kill-switch";
 
 /// Images that often have `NET_ADMIN`, but are no VPN client. One that can be either is not listed.
 const SERVERS: [&str; 10] = [
@@ -35,9 +33,7 @@ pub(super) fn set(field: &Field<'_>, spec: &mut ServiceSpec) {
     let may_own = is_owner || (mode.is_empty() && spec.mode.replicated.is_some());
     let extension = field.get("x-skep");
     match extension.as_ref().and_then(|it| it.boolean("kill_switch")) {
-        Some(chosen) if may_own => {
-            drop(spec.labels.insert(LABEL_KILL_SWITCH.to_owned(), chosen.to_string()))
-        }
+        Some(chosen) if may_own => label::KILL_SWITCH.set(&mut spec.labels, chosen),
         Some(_) => field.warning(
             "kill_switch has no effect: set it on the service that others name in network_mode",
         ),
@@ -58,15 +54,19 @@ pub fn share_network(spec: &mut ServiceSpec) {
     let kill_switch = is_on(spec);
     let container = spec.task_template.container_spec.get_or_insert_default();
     (container.network_mode, container.kill_switch) = (SHAREABLE.to_owned(), kill_switch);
-    spec.labels.remove(LABEL_KILL_SWITCH);
-    let allowed = spec.labels.remove(LABEL_ALLOWED_SUBNETS);
-    container.labels.extend(allowed.map(|it| (LABEL_ALLOWED_SUBNETS.to_owned(), it)));
+    label::KILL_SWITCH.remove(&mut spec.labels);
+    label::ALLOWED_SUBNETS.copy(&spec.labels, &mut container.labels);
+    label::ALLOWED_SUBNETS.remove(&mut spec.labels);
 }
 
 fn is_on(spec: &ServiceSpec) -> bool {
     spec.task_template.container_spec.iter().any(|container| {
-        let chosen = spec.labels.get(LABEL_KILL_SWITCH).or(container.labels.get(LABEL_KILL_SWITCH));
-        chosen.map_or_else(|| may_be_vpn(container), |it| it != "false")
+        let mut sources = [&spec.labels, &container.labels].into_iter();
+        match sources.find(|labels| label::KILL_SWITCH.is_set(labels)) {
+            // An invalid value must not open the network.
+            Some(labels) => label::KILL_SWITCH.get(labels).unwrap_or(true),
+            None => may_be_vpn(container),
+        }
     })
 }
 
@@ -76,8 +76,8 @@ fn allow(allowed: &Field<'_>, spec: &mut ServiceSpec) {
     }
     allowed.skip();
     let subnets = allowed.children().into_iter().filter_map(|it| it.1.parse(Subnet::parse_block));
-    let subnets: Vec<_> = subnets.map(|it| it.to_string()).collect();
-    spec.labels.insert(LABEL_ALLOWED_SUBNETS.to_owned(), subnets.join(","));
+
+    label::ALLOWED_SUBNETS.set(&mut spec.labels, subnets.collect());
 }
 
 /// Tailscale leaves internet traffic on the default route unless it uses an exit node.

@@ -27,7 +27,7 @@ use std::path::{Component, Path, PathBuf};
 
 use skep_base::collections::BTreeMap;
 use skep_model::engine::Labels;
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::name::Name;
 use skep_model::payload::PayloadKind;
 
@@ -76,7 +76,7 @@ impl<'a> Scope<'a> {
     /// The `labels` of an object, and the label of the stack.
     fn labels(&self, object: Option<&Field<'_>>) -> Labels {
         let mut labels = object.map(|object| object.text_map("labels")).unwrap_or_default();
-        labels.insert(LABEL_NAMESPACE.to_owned(), self.stack.to_owned());
+        label::STACK.set(&mut labels, self.stack);
         labels
     }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use skep_base::units::parse_ram;
 use skep_model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::engine::{Driver, Labels};
+use skep_model::label;
 use skep_model::local_data::path_volume_name;
-use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 use super::Scope;
 use super::field::{Field, octal};
@@ -174,9 +174,10 @@ impl Builder<'_> {
 
     fn apply_definition(&mut self, definition: &Field<'_>, options: &mut VolumeOptions) {
         if let Some(extensions) = definition.get("x-skep") {
-            for (key, label) in [("pinned", LABEL_PINNED), ("shareable", LABEL_SHAREABLE)] {
-                let value = extensions.boolean(key);
-                options.labels.extend(value.map(|it| (label.to_owned(), it.to_string())));
+            for (key, label) in [("pinned", label::PINNED), ("shareable", label::SHAREABLE)] {
+                if let Some(value) = extensions.boolean(key) {
+                    label.set(&mut options.labels, value);
+                }
             }
         }
         if definition.flag("external") {

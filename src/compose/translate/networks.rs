@@ -3,10 +3,10 @@
 use std::cmp::Reverse;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_model::compose_labels::{NETWORK, PROJECT};
 use skep_model::engine::network::{Ipam, IpamConfig, NetworkCreate};
 use skep_model::engine::service::PortConfig;
 use skep_model::engine::task::NetworkAttachmentConfig;
+use skep_model::label;
 use skep_model::name::Name;
 use skep_model::network::Subnet;
 
@@ -211,8 +211,8 @@ pub(super) fn define(scope: &Scope<'_>, key: &str) -> Option<Network> {
         ..NetworkCreate::default()
     };
     if scope.defaults == Defaults::Compose {
-        let labels = [(PROJECT, scope.stack), (NETWORK, key)];
-        request.labels.extend(labels.map(|(label, value)| (label.to_owned(), value.to_owned())));
+        label::PROJECT.set(&mut request.labels, scope.stack);
+        label::NETWORK.set(&mut request.labels, key);
     }
     for (key, option) in field.get("driver_opts").map(|it| it.entries()).unwrap_or_default() {
         if key == "encrypted" {

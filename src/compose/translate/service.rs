@@ -1,18 +1,20 @@
 //! Assembles the spec of each service, and its dependencies.
 
 use skep_base::collections::BTreeSet;
+use skep_model::dependency::Condition;
+use skep_model::dependency::Dependency;
 use skep_model::engine::Driver;
 use skep_model::engine::service::{EndpointSpec, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::platform::Platform;
-use skep_model::local_data::LABEL_IMAGE;
+use skep_model::label;
 use skep_model::name::Name;
 
 use super::field::Field;
 use super::{
     Scope, addresses, build, container, defaults, deploy, mounts, networks, payloads, sharing,
 };
-use crate::stack::{Condition, Defaults, Dependency, ResolveImage, Service};
+use crate::stack::{Defaults, ResolveImage, Service};
 
 const LOG_DRIVERS: [&str; 3] = ["json-file", "local", "none"];
 const LOG_OPTIONS: [&str; 2] = ["max-size", "max-file"];
@@ -72,13 +74,13 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     container.secrets = payloads::secrets(scope, field);
     container.configs = payloads::configs(scope, field);
     let mut labels = scope.labels(deploy.as_ref());
-    labels.insert(LABEL_IMAGE.to_owned(), container.image.clone());
+    label::FILE_IMAGE.set(&mut labels, &container.image);
     let (schedule, time_zone) = deploy::schedule(field, is_job);
     let mode = deploy::mode(field, is_job || !schedule.is_empty());
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
-    labels.extend(standbys.labels());
+    standbys.add_labels(&mut labels);
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
     let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);

@@ -2,9 +2,10 @@
 
 use skep_base::time::Span;
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
-use skep_model::lease::{LABEL_FAILOVER_AFTER, format_span};
+use skep_model::label;
 use skep_model::protocol::delivery::clean_path;
-use skep_model::standby::{LABEL_EXCLUDE, Settings};
+use skep_model::service::Labels;
+use skep_model::standby::Settings;
 use skep_model::volume::is_bind;
 
 use super::field::Field;
@@ -33,12 +34,12 @@ impl Standbys {
     }
 
     /// The labels with the excluded mounts, and the one that gives the service's first task its lease.
-    pub(super) fn labels(&self) -> impl Iterator<Item = (String, String)> {
+    pub(super) fn add_labels(&self, labels: &mut Labels) {
         let delay = self.requested.iter().filter_map(|it| it.request.settings.failover_after).min();
-        let lease =
-            delay.map(|it| (LABEL_FAILOVER_AFTER.to_owned(), format_span(Span::from_nanos(it))));
-        let numbered = self.excluded.iter().enumerate();
-        numbered.map(|(at, name)| (format!("{LABEL_EXCLUDE}{at}"), name.clone())).chain(lease)
+        if let Some(nanos) = delay {
+            label::FAILOVER_AFTER.set(labels, Span::from_nanos(nanos));
+        }
+        label::STANDBY_EXCLUDED.add(labels, &self.excluded);
     }
 }
 

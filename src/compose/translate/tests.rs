@@ -4,12 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use skep_model::dependency::Condition;
 
 use super::translate;
 use crate::diagnostic::Diagnostics;
 use crate::load::{Need, Options, load};
 use crate::project::Files;
-use crate::stack::{Condition, Defaults, Stack};
+use crate::stack::{Defaults, Stack};
 
 /// A project in `/srv/shop` with this Compose file.
 struct Directory<'a>(&'a str);

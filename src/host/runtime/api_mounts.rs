@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
-use skep_base::api_access::{ApiAccess, ApiView, LABEL_VIEW, VIEW_CLUSTER};
+use skep_base::api_access::{ApiAccess, ApiView};
+use skep_model::label;
 use skep_model::service::Labels;
 use skep_os::docker;
 
@@ -42,10 +43,7 @@ impl ApiMounts<'_> {
 
     /// The shim's arguments for the relay sockets among `mounts`. `labels` are the container's.
     pub(super) fn shim_args(&self, mounts: &[BindMount], labels: &Labels) -> Vec<OsString> {
-        let view = match labels.get(LABEL_VIEW).map(String::as_str) {
-            Some(VIEW_CLUSTER) => ApiView::Cluster,
-            _ => ApiView::Node,
-        };
+        let view = label::API_VIEW.get(labels).unwrap_or(ApiView::Node);
         let is_mounted = |access: &ApiAccess| {
             let socket = self.task_dir.join(access.socket_name());
             mounts.iter().any(|mount| mount.source == socket)

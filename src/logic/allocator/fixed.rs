@@ -4,8 +4,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use skep_model::label;
 use skep_model::network::Network;
-use skep_model::service::{LABEL_RESERVED_ADDRESSES, Service, ServiceSpec};
+use skep_model::service::{Service, ServiceSpec};
 use skep_model::task::{Address, Task};
 
 /// Checks that the spec's fixed addresses are in their subnets, and that no other service has one.
@@ -46,8 +47,7 @@ pub(crate) fn vips_after_update(service: &Service, new: &ServiceSpec) -> Vec<Add
 }
 
 pub(crate) fn reserved(spec: &ServiceSpec) -> Vec<Ipv4Addr> {
-    let list = spec.labels.get(LABEL_RESERVED_ADDRESSES).map_or("", String::as_str);
-    list.split(',').filter_map(|it| it.parse().ok()).collect()
+    label::RESERVED_ADDRESSES.get(&spec.labels).unwrap_or_default()
 }
 
 /// Gives a new task the addresses that it borrows from its service.

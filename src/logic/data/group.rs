@@ -8,8 +8,8 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
-use skep_model::compose_labels::CONFIG_FILES;
-use skep_model::local_data::{LABEL_NAMESPACE, contains, overlaps, parse_volume_name};
+use skep_model::label;
+use skep_model::local_data::{contains, overlaps, parse_volume_name};
 use skep_model::node::Availability;
 use skep_model::service::{Mode, Service, ServiceSpec};
 use skep_model::task::Task;
@@ -212,10 +212,12 @@ impl Catalog<'_> {
         if outer == inner || !contains(outer, inner) {
             return false;
         }
-        let label = |service: &str, key: &str| self.labels_of(service)?.get(key);
+        let stack = |service: &str| label::STACK.get(self.labels_of(service)?);
+        let first_file =
+            |service: &str| label::CONFIG_FILES.get(self.labels_of(service)?)?.into_iter().next();
         let is_below = |Claim { service, .. }: &Claim| {
-            label(service, LABEL_NAMESPACE) != label(tool, LABEL_NAMESPACE)
-                && label(service, CONFIG_FILES).is_some_and(|files| contains(outer, files))
+            stack(service) != stack(tool)
+                && first_file(service).is_some_and(|file| contains(outer, &file))
         };
         self.record(inner).claims.iter().any(is_below)
     }

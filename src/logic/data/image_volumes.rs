@@ -4,9 +4,8 @@
 //! reports it ([`skep_model::local_data`]). The leader then adds the mount to the slot's tasks,
 //! but not to the service's spec, and from there on it is claimed like any named volume.
 
-use skep_model::local_data::{
-    LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE, parse_volume_name, path_volume_name,
-};
+use skep_model::label;
+use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::service::{Mode, Service, ServiceSpec};
 use skep_model::task::Task;
 
@@ -14,15 +13,15 @@ use super::{Catalog, LocalData, has_started, named_mounts, sample_task};
 
 /// Whether the service keeps the paths that its image declares: it is a single replica of a stack.
 pub(crate) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {
-    spec.labels.contains_key(LABEL_NAMESPACE) && spec.mode == Mode::Replicated { replicas: 1 }
+    label::STACK.is_set(&spec.labels) && spec.mode == Mode::Replicated { replicas: 1 }
 }
 
 /// A new task with the image volumes of its slot. A label says whether its node keeps further ones.
 pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> Task {
     let (spec, mut task) = (&service.spec, sample_task(service, slot));
-    if spec.labels.contains_key(LABEL_NAMESPACE) {
+    if label::STACK.is_set(&spec.labels) {
         let keeps = keeps_image_volumes(spec);
-        task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), keeps.to_string());
+        label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, keeps);
         claimed(catalog, spec).for_each(|(name, path)| add_mount(&mut task, &name, &path));
         // A service that is scaled to zero gets these volumes back when it starts.
         let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
@@ -37,7 +36,7 @@ pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> 
 /// not be the first.
 pub(crate) fn slot(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<u64> {
     let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
-    spec.labels.get(LABEL_NAMESPACE).filter(|_| is_single)?;
+    label::STACK.get(&spec.labels).filter(|_| is_single)?;
     let names = claimed(catalog, spec).map(|(name, _)| name);
     names.filter_map(|name| Some(parse_volume_name(&name, spec.name.as_str())?.1)).min()
 }

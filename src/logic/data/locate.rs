@@ -12,7 +12,8 @@
 //! split a group that shares a tmpfs, the status names the move that reunites it.
 
 use skep_base::id::NodeId;
-use skep_model::local_data::{DataLabels, LABEL_PINNED_NODE};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::{Service, ServiceSpec};
@@ -192,9 +193,9 @@ impl Group<'_> {
 
 /// The node to which a deploy has pinned the service with a constraint that the user did not write.
 fn pinned_node(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<Location> {
-    let text = spec.labels.get(LABEL_PINNED_NODE)?;
-    spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={text}"))?;
-    let node: NodeId = text.parse().ok()?;
+    let node = label::PINNED_NODE.get(&spec.labels)?;
+    spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={node}"))?;
+
     let description = format!("the service's files are on {}", catalog.node_name(node));
     Some(Location { description, name: None, nodes: vec![node], is_preference: false })
 }

@@ -4,11 +4,12 @@
 use skep_base::id::{NodeId, TaskId};
 use skep_model::host_path::is_configuration_file;
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::node::NodeDescription;
 use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::{self, LABEL_PINNED, LABEL_SHAREABLE};
+use skep_model::volume;
 
 use crate::orchestrator::status;
 use crate::template::{self, Context};
@@ -150,7 +151,7 @@ impl NamedMount<'_> {
         let kind = self.mount.driver_options.get("type");
         kind.is_some_and(|it| matches!(it.as_str(), "tmpfs" | "ramfs"))
             && self.scope(mode) == Scope::Slot
-            && !self.has_label(LABEL_PINNED, "false")
+            && self.label(&label::PINNED) != Some(false)
     }
 
     /// Whether the task may write to the volume.
@@ -162,7 +163,7 @@ impl NamedMount<'_> {
     /// Whether the task writes to the volume, and the user has not marked it as shareable.
     #[must_use]
     pub(crate) fn needs_single_writer(&self) -> bool {
-        self.is_writable() && !self.has_label(LABEL_SHAREABLE, "true")
+        self.is_writable() && self.label(&label::SHAREABLE) != Some(true)
     }
 
     /// Whether the volume has a single writer, and belongs to the task's slot alone.
@@ -175,7 +176,7 @@ impl NamedMount<'_> {
     #[must_use]
     pub(crate) fn pins(&self, mode: Mode) -> bool {
         matches!(self.scope(mode), Scope::Slot | Scope::Service)
-            && !self.has_label(LABEL_PINNED, "false")
+            && self.label(&label::PINNED) != Some(false)
             && self.is_node_local()
     }
 
@@ -211,8 +212,8 @@ impl NamedMount<'_> {
         template::expand(self.name, Some(&context)).unwrap_or_else(|_| self.name.to_owned())
     }
 
-    fn has_label(&self, key: &str, value: &str) -> bool {
-        self.labels.get(key).is_some_and(|found| found == value)
+    fn label(&self, label: &label::Label<bool>) -> Option<bool> {
+        label.get(self.labels)
     }
 
     fn scope(&self, mode: Mode) -> Scope {

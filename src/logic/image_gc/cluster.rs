@@ -2,13 +2,12 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
-use skep_model::compose_labels::PROJECT;
 use skep_model::image::collection::{ImageNames, ImageUses};
 use skep_model::image::digest::Digest;
 use skep_model::image::inventory::{HeldImage, Inventory};
 use skep_model::image::reference::Reference;
+use skep_model::label;
 use skep_model::project_record::ProjectRecord;
-use skep_model::update_labels::PREVIOUS_IMAGE;
 
 use crate::manager::io::View;
 
@@ -19,8 +18,8 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
     for service in &view.services {
         let specs = std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
-        let names = specs.map(|spec| &spec.task.container.image);
-        for name in names.chain(service.spec.labels.get(PREVIOUS_IMAGE)) {
+        let names = specs.map(|spec| spec.task.container.image.as_str());
+        for name in names.chain(label::PREVIOUS_IMAGE.get(&service.spec.labels)) {
             // A spec may name an image by its ID.
             digests.extend(name.parse().ok().or_else(|| Digest::from_hex(name)));
             let Ok(reference) = Reference::parse(name) else { continue };
@@ -32,10 +31,10 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     }
     let mut recorded = BTreeSet::new();
     // A project that is up no longer needs the images of the services that have left its file.
-    let is_down = |project: &String| {
-        view.services
-            .iter()
-            .all(|it| it.spec.labels.get(PROJECT) != Some(project) || it.spec.kind().is_one_off())
+    let is_down = |project: &str| {
+        view.services.iter().all(|it| {
+            label::PROJECT.get(&it.spec.labels) != Some(project) || it.spec.kind().is_one_off()
+        })
     };
     for record in view
         .projects
@@ -44,7 +43,8 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
         .flat_map(|it| ProjectRecord::decode(&it.payload))
     {
         for old in &record.removed {
-            let names = old.labels.get(PREVIOUS_IMAGE).into_iter().chain([&old.image]);
+            let names =
+                label::PREVIOUS_IMAGE.get(&old.labels).into_iter().chain([old.image.as_str()]);
             recorded.extend(names.filter_map(|it| Reference::parse(it).ok()?.digest()));
         }
     }

@@ -8,13 +8,12 @@ use skep_base::time::Now;
 use skep_model::engine::project;
 use skep_model::entry::{Change, Precondition};
 use skep_model::image::tag_record;
+use skep_model::label;
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::project_record;
 use skep_model::protocol::route::LISTENERS_MAX;
 use skep_model::security::registry_auth;
-use skep_model::service::{
-    LABEL_DETACHED, Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus,
-};
+use skep_model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use skep_model::spec_check::ValidSpec;
 
 use super::io::{Command, CommandError, Output, Reply, View};
@@ -236,7 +235,7 @@ impl Manager {
         // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
         let is_target = !replaced.has_same_definition(&service.spec)
-            && !replaced.labels.contains_key(LABEL_DETACHED);
+            && !label::DETACHED.is_set(&replaced.labels);
         if is_target || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }

@@ -1,9 +1,9 @@
 //! Adds a removed Compose service to its project's record, whichever client removes it.
 
 use skep_base::id::ResourceId;
-use skep_model::compose_labels::PROJECT;
 use skep_model::entry::Change;
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 use skep_model::object::{Object, ObjectId};
 use skep_model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, evicted};
 use skep_model::resource::Resource;
@@ -16,7 +16,7 @@ impl Manager {
     pub(super) fn record_in_project(&mut self, spec: &ServiceSpec) -> Option<Vec<Change>> {
         let is_recorded = spec.kind() == ServiceKind::Compose && self.log_level() >= LEVEL;
         let (name, store) =
-            (spec.labels.get(PROJECT).filter(|_| is_recorded)?, &self.leader.planned);
+            (label::PROJECT.get(&spec.labels).filter(|_| is_recorded)?, &self.leader.planned);
         let old = store.resource_named(RESOURCE_KIND, name);
         let record = old.map(|it| ProjectRecord::decode(&it.payload)).transpose().ok()?;
         let mut record = record.unwrap_or_default();
@@ -25,7 +25,7 @@ impl Manager {
             id: old.map_or_else(|| ResourceId::new(self.rng.next_u128()), |it| it.id),
             meta: old.map(|it| it.meta).unwrap_or_default(),
             kind: RESOURCE_KIND.to_owned(),
-            name: name.clone(),
+            name: name.to_owned(),
             labels: <_>::default(),
             payload: record.encode().ok()?,
         };

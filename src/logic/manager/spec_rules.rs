@@ -3,7 +3,7 @@
 
 use skep_base::encoding::schema;
 use skep_base::id::NodeId;
-use skep_model::service::LABEL_DETACHED;
+use skep_model::label;
 use skep_model::service::ServiceSpec;
 
 use super::io::{CommandError, View};
@@ -65,7 +65,7 @@ pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), C
     if old.name != new.name {
         return refuse("renaming services is not supported");
     }
-    if !new.stopped && new.labels.contains_key(LABEL_DETACHED) {
+    if !new.stopped && label::DETACHED.is_set(&new.labels) {
         return Err(CommandError::Precondition(format!(
             "service {} lacks a network, because a change of addresses was interrupted: run 'skep \
              compose up -d' with the file and profile that define it",

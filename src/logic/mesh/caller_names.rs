@@ -13,7 +13,7 @@ use std::net::Ipv4Addr;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, ServiceId};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::protocol::route::{Backend, caller_name};
 
 use super::hostnames::Hostnames;
@@ -34,7 +34,7 @@ pub(super) fn add(
         let mut networks: Vec<NetworkId> = local.attached.iter().map(|it| it.0.network).collect();
         // The resolver searches the networks in this order.
         networks.sort_unstable();
-        let stack = local.task.service_labels.get(LABEL_NAMESPACE).map(String::as_str);
+        let stack = label::STACK.get(&local.task.service_labels);
         let (preferred, differing) = stacks.entry((stack, networks.clone())).or_insert_with(|| {
             let preferred = stack_names(stack, &networks, services, hostnames);
             let differs = |name: &&String| {

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use expect_test::{Expect, expect, expect_file};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::protocol::route::{
     BACKENDS_MAX, Backend, OVERLAY_MAX, OverlayKey, OverlayRoute, RouteTable, Source, caller_name,
 };
@@ -608,7 +607,7 @@ fn a_short_name_means_the_service_of_the_callers_stack() {
     for (stack, expected) in [("shop", &[20][..]), ("shop_old", &[30]), ("other", &[20, 30])] {
         let mut caller = local(5, true, &[], true);
         let labels = &mut Arc::make_mut(&mut caller.task).service_labels;
-        labels.insert(LABEL_NAMESPACE.to_owned(), stack.to_owned());
+        label::STACK.set(labels, stack);
         assert_eq!(resolve_for(&caller, &put, "db"), expected, "{stack}");
     }
 }
@@ -625,9 +624,9 @@ fn a_task_resolves_its_own_service_and_its_replicas() {
         (true, true, true, "shop-db-5", 5),
     ] {
         let mut caller = local(5, serves, &[], true);
-        for label in [PROJECT, SERVICE, ONE_OFF].into_iter().filter(|_| is_compose) {
+        if is_compose {
             let labels = &mut Arc::make_mut(&mut caller.task).spec.container.labels;
-            labels.insert(label.to_owned(), String::new());
+            skep_model::compose_labels::mark(labels, "", "", false);
         }
         let put = [database(1, "shop_db", 9), task(NET, 3, 2, other_serves, &[])];
         assert_eq!(resolve_for(&caller, &put, name), [expected], "{case:?}");

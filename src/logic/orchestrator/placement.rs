@@ -5,7 +5,7 @@
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
 use skep_base::id::{NodeId, TaskId};
-use skep_model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE};
+use skep_model::label;
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::Mode;
 use skep_model::task::{Task, TaskState};
@@ -89,10 +89,10 @@ impl SlotHints {
                 && !previous.is_some_and(|it| should_leave_node(tx, it)));
         let volume_node = previous.filter(|_| writes).and_then(|it| it.node);
         let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
-        let choice = |task: &Task| task.service_labels.get(LABEL_PREFERRED_NODE)?.parse().ok();
+        let choice = |task: &Task| label::PREFERRED_NODE.get(&task.service_labels);
         let is_left =
             |node| previous.is_some_and(|it| it.node == Some(node) && should_leave_node(tx, it));
-        let moves = |task: &Task| task.service_labels.get(LABEL_MOVES)?.parse::<u64>().ok();
+        let moves = |task: &Task| label::MOVES.get(&task.service_labels);
         let is_moved = previous.is_some_and(|it| moves(task).unwrap_or(0) > moves(it).unwrap_or(0));
         // Further replicas spread, and only the user's move overrules a lack of memory.
         let may_follow = |node| {

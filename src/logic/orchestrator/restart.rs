@@ -313,7 +313,7 @@ pub(super) fn promote(
 
 #[cfg(test)]
 mod tests {
-    use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+
     use skep_model::fixture;
 
     use super::*;
@@ -335,8 +335,8 @@ mod tests {
             let spec = &mut task.spec;
             (spec.restart.delay, spec.restart.max_attempts) =
                 (Span::from_secs(delay), max_attempts);
-            for label in [PROJECT, SERVICE, ONE_OFF].into_iter().filter(|_| compose) {
-                spec.container.labels.insert(label.to_owned(), "False".to_owned());
+            if compose {
+                skep_model::compose_labels::mark(&mut spec.container.labels, "app", "web", false);
             }
             let counts = |seconds| is_early_exit(&task, state, Some(Span::from_secs(seconds)));
             assert!(counts(stable_after - 1) && !counts(stable_after), "{case:?}");

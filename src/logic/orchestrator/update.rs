@@ -10,12 +10,12 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
+use skep_model::label;
 use skep_model::service::{
     FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
     UpdateStatus,
 };
 use skep_model::task::{Task, TaskState};
-use skep_model::update_labels::PREVIOUS_IMAGE;
 
 use super::restart::{exited_on_its_own, may_reschedule};
 use super::transaction::{SlotKey, Transaction};
@@ -449,7 +449,7 @@ fn handle_failure(
     let cause = format!("due to failure or early termination of task {task}");
     let mut rollback_error = String::new();
     // `compose update` decides itself, because the new image may have migrated the data.
-    let is_supervised = tx.service().spec.labels.contains_key(PREVIOUS_IMAGE);
+    let is_supervised = label::PREVIOUS_IMAGE.is_set(&tx.service().spec.labels);
     if !is_rollback && !is_supervised && config.on_failure == FailureAction::Rollback {
         match restore_previous_spec(tx, restarted_from) {
             Ok(()) => {

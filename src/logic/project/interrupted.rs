@@ -1,6 +1,6 @@
 //! Reports the commands that have left a project halfway, each with the command that ends the alarm.
 
-use skep_model::compose_labels::SERVICE;
+use skep_model::label;
 use skep_model::project_record::ProjectRecord;
 use skep_model::service::Service;
 use skep_model::update_labels::UpdateLabels;
@@ -16,8 +16,9 @@ impl<'a> Project<'a> {
 
     /// Names the services that `compose backup --stop` has not started again.
     pub(super) fn backup_problem(&self) -> Option<String> {
-        let keys = self.stopped_by_backup().filter_map(|service| service.spec.labels.get(SERVICE));
-        let mut keys = Vec::from_iter(keys.map(|key| argument(key)));
+        let keys =
+            self.stopped_by_backup().filter_map(|service| label::SERVICE.get(&service.spec.labels));
+        let mut keys = Vec::from_iter(keys.map(argument));
         keys.sort_unstable();
         (!keys.is_empty()).then(|| {
             format!(

@@ -16,7 +16,8 @@ use skep_model::engine::project::{
 };
 use skep_model::host_path::may_hold_data;
 use skep_model::kind::ServiceKind;
-use skep_model::local_data::{LABEL_NAMESPACE, contains, parse_volume_name};
+use skep_model::label;
+use skep_model::local_data::{contains, parse_volume_name};
 use skep_model::project_record::{Folder, ProjectRecord};
 use skep_model::service::Service;
 use skep_model::volume::{Claim, argument, is_bind};
@@ -52,7 +53,7 @@ impl<'a> Project<'a> {
     pub fn new(catalog: &'a Catalog<'a>, name: &'a str, listed: &[&str]) -> Self {
         let record = catalog.projects().get(name).cloned().unwrap_or_default();
         let services = catalog.store.services().map(AsRef::as_ref).filter(|it: &&Service| {
-            it.spec.labels.get(LABEL_NAMESPACE).is_some_and(|it| it == name)
+            label::STACK.get(&it.spec.labels).is_some_and(|it| it == name)
                 && !it.spec.kind().is_one_off()
         });
         let services = Vec::from_iter(services);
@@ -261,7 +262,7 @@ impl<'a> Project<'a> {
 #[must_use]
 pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     let deployed = catalog.store.services().filter_map(|it| {
-        let name = it.spec.labels.get(LABEL_NAMESPACE)?;
+        let name = label::STACK.get(&it.spec.labels)?;
         (it.spec.kind() == ServiceKind::Compose || catalog.projects().contains_key(name))
             .then_some(name)
     });
@@ -270,7 +271,7 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     for name in &deployed {
         let project = Project::new(catalog, name, &[]);
         let notice = ProjectNotice {
-            name: (*name).clone(),
+            name: (*name).to_owned(),
             problem: project.standby_state().problem,
             hint: project.hint().unwrap_or_default(),
             stopped_by_backup: project.backup_problem().unwrap_or_default(),
@@ -280,7 +281,9 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
             notices.push(notice);
         }
     }
-    for (name, record) in catalog.projects().iter().filter(|(name, _)| !deployed.contains(name)) {
+    for (name, record) in
+        catalog.projects().iter().filter(|(name, _)| !deployed.contains(name.as_str()))
+    {
         if let Some(problem) = interrupted::problem_while_down(name, record) {
             notices.push(ProjectNotice { name: name.clone(), problem, ..<_>::default() });
         }

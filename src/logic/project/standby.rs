@@ -8,9 +8,10 @@ use skep_base::id::NodeId;
 use skep_model::engine::project::{LeftOut, ProjectStandby};
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
 use skep_model::engine::volume::DataStatus;
+use skep_model::label;
 use skep_model::local_data::contains;
 use skep_model::project_record::StandbyWish;
-use skep_model::standby::{LABEL_EXCLUDE, PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
+use skep_model::standby::{PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
 use skep_model::volume::argument;
 
 use super::{Part, Project};
@@ -53,9 +54,10 @@ impl<'a> Project<'a> {
     }
 
     fn is_excluded(&self, wish: Option<&StandbyWish>, name: &String) -> bool {
-        let mut labels = self.services.iter().flat_map(|it| &it.spec.labels);
+        let labels = self.services.iter().map(|service| &service.spec.labels);
+        let mut in_file = labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels));
         wish.is_some_and(|it| it.excluded.contains(name))
-            || labels.any(|(key, value)| key.starts_with(LABEL_EXCLUDE) && value == name)
+            || in_file.any(|excluded| excluded == name)
     }
 
     pub(super) fn standby_state(&self) -> ProjectStandby {

@@ -1,7 +1,8 @@
 //! Decides whether data can fail over automatically, and chooses the leases of its tasks.
 
 use skep_base::id::NodeId;
-use skep_model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease, parse_span};
+use skep_model::label;
+use skep_model::lease::{EXTENDED_LEVEL, Lease};
 use skep_model::node::{Node, Role};
 use skep_model::service::{Labels, OnDisconnect, TaskSpec};
 use skep_model::standby::{LEVEL, Standby};
@@ -49,7 +50,7 @@ pub(crate) fn required_lease(
         return None;
     }
     let (delay, node_level) = if standbys.is_empty() {
-        let delay = parse_span(labels.get(LABEL_FAILOVER_AFTER)?)?;
+        let delay = label::FAILOVER_AFTER.get(labels)?;
         // A node from before standbys would ignore the lease.
         (delay, store.nodes().map(|it| it.feature_level()).min().filter(|it| *it >= LEVEL)?)
     } else {

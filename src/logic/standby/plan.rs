@@ -3,12 +3,12 @@
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_base::time::Span;
+use skep_model::label;
 use skep_model::lease::Lease;
 use skep_model::local_data::contains;
 use skep_model::service::{Labels, OnDisconnect, Service};
 use skep_model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
 use skep_model::task::{LEASE, LEASE_MARGIN, Task};
-use skep_model::update_labels::POINT_REQUEST;
 use skep_model::volume::{Claim, argument, describe};
 
 use super::lease::{failover_obstacle, required_lease};
@@ -202,8 +202,10 @@ fn wanted_images(
         if !spec.kind().is_one_off() {
             images.insert(spec.name.to_string(), spec.task.container.image.clone());
         }
-        if let Some(request) = spec.labels.get(POINT_REQUEST) {
-            images.entry(POINT_REQUEST.to_owned()).or_default().push_str(request);
+        if let Some(request) = label::POINT_REQUEST.get(&spec.labels) {
+            let requests =
+                [label::POINT_REQUEST.get(&images).unwrap_or_default(), request].concat();
+            label::POINT_REQUEST.set(&mut images, &requests);
         }
     }
     images

@@ -5,9 +5,10 @@ use skep_base::id::NodeId;
 use skep_base::units::bytes_size;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::volume::{DataSize, DataStatus, FreeSpace};
+use skep_model::label;
 use skep_model::local_data::contains;
 use skep_model::standby::{
-    EXCLUSION_LEVEL, LABEL_EXCLUDE, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
+    EXCLUSION_LEVEL, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
 };
 use skep_model::volume::{argument, describe, is_bind};
 
@@ -44,9 +45,8 @@ pub fn add_command(
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
     let is_wanted = |root: &String| contains(root, &name) || request.include.contains(root);
-    let labels = group.services().flat_map(|service| &service.spec.labels);
-    let in_file =
-        Vec::from_iter(labels.filter(|it| it.0.starts_with(LABEL_EXCLUDE)).map(|it| it.1));
+    let labels = group.services().map(|service| &service.spec.labels);
+    let in_file = Vec::from_iter(labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels)));
     let mut added = group.roots();
     added.retain(|root| !excluded.contains(root));
     excluded.extend(

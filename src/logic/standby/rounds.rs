@@ -6,13 +6,13 @@
 
 use skep_base::collections::BTreeMap;
 use skep_base::time::{Span, Time};
+use skep_model::label;
 use skep_model::restore_point::Reason;
 use skep_model::service::Labels;
 use skep_model::standby::{
     COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
     Standby, Summary,
 };
-use skep_model::update_labels::POINT_REQUEST;
 
 use super::Context;
 use super::io::Action;
@@ -284,5 +284,7 @@ impl Rounds {
 }
 
 fn has_update(old: &Labels, new: &Labels) -> bool {
-    new.iter().any(|(key, value)| old.get(key).map_or(key == POINT_REQUEST, |old| old != value))
+    new.iter().any(|(key, value)| {
+        old.get(key).map_or(label::POINT_REQUEST.has_name(key), |old| old != value)
+    })
 }

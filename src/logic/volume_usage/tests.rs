@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use skep_base::id::TaskId;
+use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::node::NodeState;
 use skep_model::service::Mode;
 use skep_model::service::{
     Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
 };
-use skep_model::volume::{Claim, LABEL_PINNED, LABEL_SHAREABLE, NodeVolume};
+use skep_model::volume::{Claim, NodeVolume};
 
 use super::*;
 use crate::data::RecordFields;
@@ -18,8 +19,9 @@ use crate::fixture;
 const PI1: NodeId = NodeId::new(1);
 const PI2: NodeId = NodeId::new(2);
 
-fn service(id: u128, name: &str, volume: &str, labels: &[(&str, &str)]) -> Service {
-    let labels: Labels = labels.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+fn service(id: u128, name: &str, volume: &str, flags: &[(label::Label<bool>, bool)]) -> Service {
+    let mut labels = Labels::new();
+    flags.iter().for_each(|(label, value)| label.set(&mut labels, *value));
     let kind =
         MountKind::Volume { name: volume.into(), labels, no_copy: false, subpath: String::new() };
     let mut service = fixture::service(id, name);
@@ -101,7 +103,7 @@ fn stopped_and_global_services_and_previous_specs_refer_to_volumes() {
 
 #[test]
 fn copies_include_unclaimed_volumes_and_removed_nodes() {
-    let cache = service(2, "cache", "data", &[(LABEL_PINNED, "false")]);
+    let cache = service(2, "cache", "data", &[(label::PINNED, false)]);
     let mut view = view(vec![service(1, "db", "data", &[]), cache]);
     claim(&mut view, "data", "db", PI2);
     claim(&mut view, "lost", "removed", NodeId::new(3));
@@ -123,7 +125,7 @@ fn only_services_that_cannot_move_are_pinned_to_a_node() {
     let mut view = view(vec![
         service(1, "db", "data", &[]),
         service(2, "backup", "data", &[]),
-        service(3, "cache", "data", &[(LABEL_PINNED, "false")]),
+        service(3, "cache", "data", &[(label::PINNED, false)]),
         web,
     ]);
     claim(&mut view, "data", "db", PI2);
@@ -141,7 +143,7 @@ fn start_first_warns_only_if_it_has_no_effect() {
     assert!(warns(ServiceSpec { update: config, ..db() }));
     assert!(warns(ServiceSpec { rollback: config, ..db() }));
     assert!(!warns(ServiceSpec { update: config, mode: Mode::Replicated { replicas: 2 }, ..db() }));
-    let shareable = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
+    let shareable = service(1, "db", "data", &[(label::SHAREABLE, true)]).spec;
     let mut overlapping = ServiceSpec { update: config, ..shareable };
     assert!(!warns(overlapping.clone()));
     overlapping.task.on_disconnect = skep_model::service::OnDisconnect::Stop;
@@ -150,7 +152,7 @@ fn start_first_warns_only_if_it_has_no_effect() {
 
 #[test]
 fn start_first_warns_of_a_kept_image_volume() {
-    let mut spec = service(1, "db", "data", &[(LABEL_SHAREABLE, "true")]).spec;
+    let mut spec = service(1, "db", "data", &[(label::SHAREABLE, true)]).spec;
     spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
     let mounted = spec.task.container.mounts[0].target.clone();
     for (owner, path, warns) in [

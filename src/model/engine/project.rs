@@ -12,9 +12,6 @@ pub const PROJECTS_MAX: usize = 128;
 /// The total size of one project's files. The CLI stores none of a larger project.
 pub const FILES_BYTES_MAX: usize = 512 << 10;
 
-/// The value of the label `skep.restored` if other projects use the tag of the service's image.
-pub const RESTORED_SHARED_TAG: &str = "shared-tag";
-
 engine! {
     /// `/skep/project-files?name=NAME`: what the project's last `compose up` has read.
     ProjectFiles {

@@ -34,14 +34,6 @@ pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, Up
 /// Stands for the address of the task's own node in a line of its `/etc/hosts`.
 pub const HOST_GATEWAY: &str = "host-gateway";
 
-/// The service label with the fixed addresses of its stack, separated by commas. The service gets
-/// none of them by chance, even if it is created before their owners.
-pub const LABEL_RESERVED_ADDRESSES: &str = "skep.reserved-addresses";
-
-/// The service label of a spec that lacks a network while `compose up` changes addresses. Such a
-/// spec never runs, because it would lose the isolation of an internal network.
-pub const LABEL_DETACHED: &str = "skep.detached";
-
 /// Key and value pairs in key order.
 pub type Labels = BTreeMap<String, String>;
 

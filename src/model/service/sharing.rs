@@ -7,6 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{ContainerSpec, TaskSpec};
+use crate::label;
 use crate::name::Name;
 use crate::network::Subnet;
 
@@ -15,10 +16,6 @@ pub const SERVICE_PREFIX: &str = "service:";
 
 /// The mode of a namespace that other services may join.
 pub const SHAREABLE: &str = "shareable";
-
-/// The container label with the subnets that a kill switch allows, separated by commas. An older
-/// node ignores it, and so blocks them.
-pub const LABEL_ALLOWED_SUBNETS: &str = "skep.allowed-subnets";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sharing {
@@ -116,15 +113,14 @@ impl ContainerSpec {
         if spec.options.sharing.network == Share::Owner {
             (spec.options.sharing.network, spec.options.sharing.kill_switch) = (Share::None, false);
         }
-        spec.labels.remove(LABEL_ALLOWED_SUBNETS);
+        label::ALLOWED_SUBNETS.remove(&mut spec.labels);
         spec
     }
 
     /// An invalid entry of the label allows nothing.
     #[must_use]
     pub fn allowed_subnets(&self) -> Vec<Subnet> {
-        let list = self.labels.get(LABEL_ALLOWED_SUBNETS).map_or("", String::as_str);
-        list.split(',').filter_map(|it| Subnet::parse_block(it).ok()).collect()
+        label::ALLOWED_SUBNETS.get(&self.labels).unwrap_or_default()
     }
 
     pub fn can_change_routes(&self) -> bool {

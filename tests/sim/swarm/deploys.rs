@@ -8,7 +8,7 @@ use skep_logic::manager::io::Command;
 use skep_logic::restore;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::service::{Mount, ServiceSpec};
 use skep_model::volume::{ClaimCommand, is_bind};
 
@@ -31,7 +31,7 @@ impl World {
         for spec in &mut specs {
             spec.task.container.labels.extend(compose_labels());
             spec.labels = compose_labels();
-            spec.labels.insert(LABEL_NAMESPACE.to_owned(), "stack".to_owned());
+            label::STACK.set(&mut spec.labels, "stack");
         }
         let Some(plan) = self.plan_deploy(&specs) else { return Ok(None) };
         trace!(self.now, "the user deploys {plan:?}");

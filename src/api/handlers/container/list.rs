@@ -10,9 +10,10 @@ use skep_daemon::executor::inspect::ContainerDetails;
 use skep_daemon::rpc::ContainerQuery;
 use skep_logic::manager::io::View;
 use skep_logic::worker::Containers;
-use skep_model::compose_labels::{CONFIG_HASH, CONTAINER_NAME, ONE_OFF, PROJECT, parse_ports};
+use skep_model::compose_labels::parse_ports;
 use skep_model::engine::container::{ContainerSummary, SummaryPort};
 use skep_model::engine::state::RunState;
+use skep_model::label;
 use skep_model::task::Task;
 
 use super::{Container, created, find, listed, lookup};
@@ -104,8 +105,10 @@ fn cluster_view(
     request: &ApiRequest<'_>,
     filters: &Filters,
 ) -> Result<Option<Arc<View>>, ApiError> {
-    let has = |key| filters.values("label").iter().any(|it| it.split('=').next() == Some(key));
-    let is_compose = (has(CONFIG_HASH) || (has(PROJECT) && has(ONE_OFF)))
+    let keys = || filters.values("label").iter().filter_map(|filter| filter.split('=').next());
+    let has_project = keys().any(|key| label::PROJECT.has_name(key))
+        && keys().any(|key| label::ONE_OFF.has_name(key));
+    let is_compose = (has_project || keys().any(|key| label::CONFIG_HASH.has_name(key)))
         && !(request.is_forwarded() || request.is_from_skep());
     if is_compose {
         api.engine.view()?;
@@ -115,7 +118,7 @@ fn cluster_view(
 }
 
 fn task_id(container: &ContainerSummary) -> Option<TaskId> {
-    container.labels.get("com.docker.swarm.task.id")?.parse().ok()
+    label::TASK_ID.get(&container.labels)
 }
 
 /// The containers of the other nodes. For a node that does not respond, `describe` receives what the
@@ -206,8 +209,13 @@ fn matches_summary(filters: &Filters, ancestors: &[String], it: &ContainerSummar
     };
     // A plain word, such as `db`, must not match the ID in a task name that the list does not show.
     let names_task = filters.values("name").iter().any(|it| it.contains(['_', '.']));
-    let task_name = it.labels.get("com.docker.swarm.task.name").filter(|_| names_task);
-    let names = it.names.iter().chain(task_name).chain(it.labels.get(CONTAINER_NAME));
+    let task_name = label::TASK_NAME.get(&it.labels).filter(|_| names_task);
+    let names = it
+        .names
+        .iter()
+        .map(String::as_str)
+        .chain(task_name)
+        .chain(label::CONTAINER_NAME.get(&it.labels));
     // Docker matches names both with and without their leading slash.
     let mut names = names.flat_map(|name| [name, name.trim_start_matches('/')]);
     let networks = &it.network_settings.networks;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use skep_base::id::TaskId;
 use skep_logic::manager::io::View;
-use skep_model::compose_labels::CONTAINER_NAME;
+use skep_model::label;
 use skep_model::task::{Task, TaskState};
 
 use super::no_container;
@@ -81,12 +81,7 @@ pub(super) fn is_service(view: &View, name: &str) -> bool {
 fn declared_name<'a>(view: &'a View, task: &'a Task) -> Option<&'a str> {
     let service = view.services.iter().find(|service| service.id == task.service);
     let labels = service.map_or(&task.service_labels, |service| &service.spec.labels);
-    task.spec
-        .container
-        .labels
-        .get(CONTAINER_NAME)
-        .or(labels.get(CONTAINER_NAME))
-        .map(String::as_str)
+    label::CONTAINER_NAME.get(&task.spec.container.labels).or(label::CONTAINER_NAME.get(labels))
 }
 
 /// One task for each slot that matches: the running one, else the last that ran, else the newest.
@@ -126,7 +121,6 @@ fn ambiguous(name: &str, tasks: &[&Task]) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
     use skep_model::fixture;
 
     use super::*;
@@ -134,13 +128,9 @@ mod tests {
     #[test]
     fn a_removed_container_frees_its_name_before_its_node_has_deleted_it() {
         let mut task = fixture::task();
-        let labels = [
-            (CONTAINER_NAME, "blog"),
-            (PROJECT, "run-blog"),
-            (SERVICE, "container"),
-            (ONE_OFF, "False"),
-        ];
-        task.spec.container.labels.extend(labels.map(|(key, it)| (key.to_owned(), it.to_owned())));
+        let labels = &mut task.spec.container.labels;
+        skep_model::compose_labels::mark(labels, "run-blog", "container", false);
+        label::CONTAINER_NAME.set(labels, "blog");
         for (desired, is_found) in [(TaskState::Shutdown, true), (TaskState::Remove, false)] {
             let tasks = vec![Task { desired, ..task.clone() }.into()];
             assert_eq!(lookup(&View { tasks, ..View::default() }, "blog").is_ok(), is_found);

@@ -7,7 +7,7 @@ use skep_compose::project::is_enabled;
 use skep_compose::translate::default_image;
 use skep_model::engine::service::Service;
 use skep_model::image::reference::Reference;
-use skep_model::local_data::LABEL_IMAGE;
+use skep_model::label;
 
 use crate::args::compose::Down;
 use crate::client::{Client, encode, nodes};
@@ -119,7 +119,7 @@ fn images(
     let deployed = project
         .selected()
         .into_iter()
-        .map(|it| (key_of(&it.spec), it.spec.labels.get(LABEL_IMAGE).map(String::as_str)));
+        .map(|it| (key_of(&it.spec), label::FILE_IMAGE.get(&it.spec.labels)));
     let select = |(key, image): (&str, Option<&str>)| {
         let built = default_image(&project.name, key);
         Some(image.unwrap_or(&built).to_owned()).filter(|it| is_all || *it == built)
@@ -127,7 +127,7 @@ fn images(
     let mut names: BTreeSet<_> = in_file.chain(deployed).filter_map(select).collect();
     let removed = cluster::removed_services(client, &project.name)?;
     for spec in project.selected().into_iter().map(|it| &it.spec).chain(&removed) {
-        if is_all && spec.labels.get(LABEL_IMAGE).is_some_and(|it| names.contains(it)) {
+        if is_all && label::FILE_IMAGE.get(&spec.labels).is_some_and(|it| names.contains(it)) {
             names.insert(image_of(spec).to_owned());
         }
     }

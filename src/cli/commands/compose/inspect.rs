@@ -2,13 +2,14 @@
 
 use serde_json::{Value, json};
 use skep_base::units::human_size_3;
-use skep_model::compose_labels::{COMPOSE_VERSION, SERVICE};
+use skep_model::compose_labels::COMPOSE_VERSION;
 use skep_model::engine::event::EventMessage;
 use skep_model::engine::image::ImageInspect;
 use skep_model::engine::state::RunState;
 use skep_model::engine::volume::VolumeList;
 use skep_model::image::reference::Reference;
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 use skep_model::local_data::parse_volume_name;
 
 use crate::args::compose_containers::{Events, Images, Stats, Version, Volumes};
@@ -47,7 +48,7 @@ pub(super) fn events(args: &Events, project: &Deployed, ctx: &mut Context) -> Re
     events::subscribe(&system::Events { filter, format: None, since, until }, ctx, &|line, ctx| {
         let mut event: EventMessage = crate::json::decode(line)?;
         let attributes = &mut event.actor.attributes;
-        let service = attributes.get(SERVICE).cloned().unwrap_or_default();
+        let service = label::SERVICE.get(attributes).unwrap_or_default().to_owned();
         if ServiceKind::of(attributes).is_one_off()
             || !(project.keys.is_empty() || project.selects(&service))
         {

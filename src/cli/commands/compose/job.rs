@@ -4,10 +4,10 @@ use serde_json::json;
 use skep_compose::project::Project;
 use skep_compose::stack::{Origin, Service, Stack};
 use skep_compose::translate::{capability, escape_templates};
-use skep_model::compose_labels::{CONTAINER_NAME, SERVICE};
 use skep_model::engine::container_spec::{ContainerSpec, HealthConfig};
 use skep_model::engine::service::{PortConfig, ServiceSpec};
 use skep_model::engine::task::{RestartPolicy, Task};
+use skep_model::label;
 use skep_model::service::sharing::SHAREABLE;
 
 use super::container::uses_tty;
@@ -36,10 +36,11 @@ pub(super) fn derive(
     make_one_off(spec, args.rm);
     (spec.schedule, spec.time_zone) = Default::default();
     leave_to_service(spec);
-    let container_name = container(spec).labels.remove(CONTAINER_NAME);
-    let key = spec.labels.get(SERVICE);
+    let container_name = label::CONTAINER_NAME.get(&container(spec).labels).map(str::to_owned);
+    label::CONTAINER_NAME.remove(&mut container(spec).labels);
+    let key = label::SERVICE.get(&spec.labels);
     let is_kept = |alias: &String| {
-        args.use_aliases && (Some(alias) != container_name.as_ref() || Some(alias) == key)
+        args.use_aliases && (Some(alias) != container_name.as_ref() || Some(alias.as_str()) == key)
     };
     let template = &mut spec.task_template;
     template.restart_policy =
@@ -70,7 +71,9 @@ fn apply_flags(
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
         container.labels.insert(key.to_owned(), value.to_owned());
     }
-    container.labels.extend(args.name.clone().map(|name| (CONTAINER_NAME.to_owned(), name)));
+    if let Some(name) = &args.name {
+        label::CONTAINER_NAME.set(&mut container.labels, name);
+    }
     let [added, dropped] = [&args.cap_add, &args.cap_drop]
         .map(|names| Vec::from_iter(names.iter().map(|it| capability(it))));
     container.capability_add.retain(|it| !dropped.contains(it));

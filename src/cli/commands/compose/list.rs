@@ -3,13 +3,13 @@
 use serde_json::{Value, json};
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
-use skep_model::compose_labels::{CONFIG_FILES, CONTAINER_NAME};
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::state::RunState;
 use skep_model::engine::task::Task;
 use skep_model::image::reference::strip_digest;
+use skep_model::label;
 use skep_model::task::TaskState;
 
 use crate::args::compose::{Ls, Ps};
@@ -177,7 +177,7 @@ fn container_row(
     let (task, spec) = (replica.task, replica.task.spec.container_spec.clone().unwrap_or_default());
     let (project, key) = (stack_of(&service.spec.labels).unwrap_or(""), key_of(&service.spec));
     let name = container.and_then(|it| it.names.first()).map(|it| it.trim_start_matches('/'));
-    let name = name.or_else(|| spec.labels.get(CONTAINER_NAME).map(String::as_str));
+    let name = name.or_else(|| label::CONTAINER_NAME.get(&spec.labels));
     let name = name.or_else(|| service.spec.kind().is_one_off().then_some(&service.spec.name));
     let name = name.map_or_else(|| format!("{project}-{key}-{}", task.slot.max(1)), str::to_owned);
     let command = container.map_or("", |it| &it.command);
@@ -272,7 +272,10 @@ pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
                 .then(|| format!("{state}({count})"))
         };
         let status = STATES.into_iter().filter_map(count).collect::<Vec<_>>().join(", ");
-        let files = services.iter().find_map(|it| it.spec.labels.get(CONFIG_FILES)).cloned();
+        let files = services
+            .iter()
+            .find_map(|it| label::CONFIG_FILES.get(&it.spec.labels))
+            .map(|paths| paths.join(","));
         if args.all || !status.is_empty() {
             rows.push(row([
                 ("Name", name.to_owned()),

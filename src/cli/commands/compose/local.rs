@@ -3,8 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use skep_compose::stack::Condition;
-use skep_model::compose_labels::POST_START;
+use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::verdict::Verdict;
 
@@ -12,6 +11,7 @@ use crate::args::compose::ComposeCommand;
 use crate::commands::container::post_each;
 use crate::context::Context;
 use crate::deploy::apply::hooks;
+use crate::deploy::apply::hooks::Hook;
 use crate::deploy::cluster;
 use crate::deploy::deployed::{Deployed, is_of_service, name_of};
 use crate::deploy::spec::{dependencies, key_of};
@@ -58,7 +58,7 @@ pub(super) fn restart(
     for service in in_order(project, ctx)? {
         hooks::before_stop(ctx, &service.spec)?;
         post(project, service, "restart", timeout, ctx)?;
-        hooks::run(ctx, &service.spec, POST_START, &[])?;
+        hooks::run(ctx, &service.spec, Hook::PostStart, &[])?;
     }
     Ok(())
 }
@@ -84,7 +84,7 @@ pub(super) fn start(
             continue;
         }
         post(project, service, "start", None, ctx)?;
-        hooks::run(ctx, &service.spec, POST_START, &before)?;
+        hooks::run(ctx, &service.spec, Hook::PostStart, &before)?;
         if wait || is_needed(Condition::Healthy) {
             wait_until_healthy(project, service, deadline, ctx)?;
         }

@@ -13,7 +13,8 @@ use skep_model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::DataStatus;
-use skep_model::local_data::{LABEL_MOVES, LABEL_PREFERRED_NODE, contains};
+use skep_model::label;
+use skep_model::local_data::contains;
 use skep_model::volume::is_bind;
 
 use super::move_edits;
@@ -237,12 +238,14 @@ fn move_followers(
             .iter()
             .any(|it| it.service_id == service.id && it.should_run() && it.node_id == to.id);
         services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
-            let old = spec.labels.insert(LABEL_PREFERRED_NODE.to_owned(), to.id.clone());
-            let count = spec.labels.get(LABEL_MOVES).and_then(|it| it.parse::<u64>().ok());
-            spec.labels
-                .insert(LABEL_MOVES.to_owned(), count.unwrap_or(0).saturating_add(1).to_string());
+            let node =
+                to.id.parse().map_err(|_invalid| plain(format!("invalid node ID {:?}", to.id)))?;
+            let was_preferred = label::PREFERRED_NODE.get(&spec.labels) == Some(node);
+            label::PREFERRED_NODE.set(&mut spec.labels, node);
+            let moves = label::MOVES.get(&spec.labels).unwrap_or(0);
+            label::MOVES.set(&mut spec.labels, moves.saturating_add(1));
             spec.task_template.force_update += u64::from(restarts);
-            Ok(!is_there || old.as_ref() != Some(&to.id))
+            Ok(!is_there || !was_preferred)
         })?;
         restarted.extend(restarts.then_some(*service));
     }

@@ -2,10 +2,10 @@
 //!
 //! The job gets new anonymous volumes.
 
-use skep_model::compose_labels::CONTAINER_NAME;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::StartMode;
+use skep_model::label;
 use skep_model::name::NAME_BYTES_MAX;
 
 use super::{build, job};
@@ -52,7 +52,7 @@ fn remove_oldest(ctx: &Context, own: &Service, count: usize) -> Result<(), CliEr
             && job.id != own.id
             && is_idle(job, &tasks)
             && (container.await_attach || StartMode::AwaitClient.last(&spec.labels) == Some(0))
-            && !container.labels.contains_key(CONTAINER_NAME)
+            && !label::CONTAINER_NAME.is_set(&container.labels)
     });
     kept.sort_unstable_by_key(|it| it.version.index);
     kept.iter().rev().skip(count).try_for_each(|it| one_off::remove(ctx, it))

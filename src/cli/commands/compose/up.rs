@@ -2,9 +2,9 @@
 
 use skep_compose::project::is_enabled;
 use skep_compose::stack::Stack;
-use skep_model::compose_labels::CONTAINER_NAME;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::service::Service;
+use skep_model::label;
 
 use super::attached::{Attached, aborts};
 use super::build;
@@ -161,7 +161,8 @@ fn scale(stack: &mut Stack, text: &str) -> Result<(), CliError> {
     let (key, count) =
         parsed.ok_or_else(|| plain(format!("invalid --scale {text:?}: write SERVICE=COUNT")))?;
     let index = position(stack, key)?;
-    if count > 1 && container(&mut stack.services[index].spec).labels.contains_key(CONTAINER_NAME) {
+    if count > 1 && label::CONTAINER_NAME.is_set(&container(&mut stack.services[index].spec).labels)
+    {
         return Err(plain(format!("cannot scale {key}: remove its container_name")));
     }
     let networks = &stack.services[index].spec.task_template.networks;

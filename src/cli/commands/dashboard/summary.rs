@@ -11,7 +11,7 @@ use skep_model::engine::standby::Standby;
 use skep_model::engine::task::{Task, TaskSpec};
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::image::reference::strip_digest;
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
@@ -136,7 +136,7 @@ fn service(service: &Service, rating: &Health, updated: usize) -> Value {
     json!({
         "id": service.id,
         "name": service.spec.name,
-        "stack": service.spec.labels.get(LABEL_NAMESPACE).map_or("", String::as_str),
+        "stack": label::STACK.get(&service.spec.labels).unwrap_or(""),
         "image": image(&service.spec.task_template),
         "mode": mode(service),
         "health": health(rating),

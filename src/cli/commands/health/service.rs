@@ -1,7 +1,7 @@
 //! The health of a service, from its status and the history of its slots.
 
 use skep_model::engine::service::Service;
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
@@ -46,7 +46,7 @@ pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Heal
 /// Rates a service that `compose update` has left unfinished, or just rolled back.
 fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
     let (labels, update) = (&service.spec.labels, service.spec.update_labels());
-    let project = labels.get(LABEL_NAMESPACE)?;
+    let project = label::STACK.get(labels)?;
     if update.is_unfinished() && !update_lock::is_held(project) {
         let reason = format!("'skep compose -p {project} update' repairs it or lists the choices");
         return Some(Health::new(Level::Warn, "Update unfinished", &reason));

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 use skep_compose::stack::{ResolveImage, Service, Stack};
 use skep_compose::translate::clean;
-use skep_model::compose_labels::CONFIG_FILES;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::container_spec::Mount;
 use skep_model::engine::image::ImageInspect;
+use skep_model::label;
 use skep_model::volume::is_anonymous;
 
 use crate::args::image::Pull;
@@ -39,7 +39,7 @@ pub(super) fn stack(
     add_networks(flags, &mut service, &mut root)?;
     let mut stack = translate(project, service, root)?;
     let service = &mut stack.services[0];
-    service.spec.labels.remove(CONFIG_FILES);
+    label::CONFIG_FILES.remove(&mut service.spec.labels);
     service.spec.mark_standalone();
     for network in &mut service.spec.task_template.networks {
         network.aliases.retain(|it| it != KEY || it == name);

@@ -7,11 +7,11 @@ use jiff::tz::TimeZone;
 use skep_base::collections::BTreeMap;
 use skep_base::duration::parse_duration;
 use skep_base::escape;
-use skep_model::compose_labels::CONTAINER_NAME;
 use skep_model::engine::service::Service;
 use skep_model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::error_code::ErrorCode;
+use skep_model::label;
 
 use super::path;
 use crate::args::service::Logs;
@@ -290,7 +290,7 @@ impl Prefixes<'_> {
         let slot = found.map_or(0, |task| {
             // A job's only task has slot 0, and Compose calls it replica 1.
             let is_named =
-                task.spec.container_spec.iter().any(|it| it.labels.contains_key(CONTAINER_NAME));
+                task.spec.container_spec.iter().any(|it| label::CONTAINER_NAME.is_set(&it.labels));
             task.slot.max((is_named && self.project.is_some()).into())
         });
         self.tasks.insert(task.to_owned(), slot);

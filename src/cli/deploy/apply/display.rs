@@ -1,7 +1,8 @@
 //! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, or in plain lines.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_compose::stack::{Condition, Defaults};
+use skep_compose::stack::Defaults;
+use skep_model::dependency::Condition;
 
 use crate::context::{Context, columns};
 use crate::deploy::options::{DeployOptions, Goal};

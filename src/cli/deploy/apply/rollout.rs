@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use skep_base::collections::BTreeMap;
-use skep_compose::stack::{Condition, Defaults};
-use skep_model::compose_labels::POST_START;
+use skep_compose::stack::Defaults;
+use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 use skep_model::verdict::Verdict;
 
 use super::display::Display;
@@ -14,6 +15,7 @@ use super::{failed_to, hooks, replacement};
 use crate::client::query::Filters;
 use crate::client::{encode, services};
 use crate::context::Context;
+use crate::deploy::apply::hooks::Hook;
 use crate::deploy::cluster;
 use crate::deploy::options::{DeployOptions, Goal};
 use crate::deploy::plan::Plan;
@@ -114,7 +116,7 @@ impl<'a> Rollout<'a> {
             progress.satisfies(Condition::Started) || progress.failure.is_some()
         };
         let mut due = self.hooked.extract_if(.., is_due);
-        due.try_for_each(|it| hooks::run(ctx, &it.desired.spec, POST_START, &before.tasks))
+        due.try_for_each(|it| hooks::run(ctx, &it.desired.spec, Hook::PostStart, &before.tasks))
     }
 
     fn undo_failed(&mut self, ctx: &Context, snapshot: &Snapshot) -> Result<(), CliError> {
@@ -226,7 +228,7 @@ impl<'a> Rollout<'a> {
                     let spec = &service.desired.spec;
                     if service.needs_write()
                         && !spec.stopped
-                        && spec.labels.contains_key(POST_START)
+                        && label::POST_START.is_set(&spec.labels)
                     {
                         self.hooked.push(service);
                     }

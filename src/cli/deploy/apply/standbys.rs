@@ -10,8 +10,9 @@ use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::label;
 use skep_model::local_data::path_volume_name;
-use skep_model::standby::{EXCLUSION_LEVEL, LABEL_EXCLUDE, Settings};
+use skep_model::standby::{EXCLUSION_LEVEL, Settings};
 
 use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
@@ -174,8 +175,8 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
 
 /// Adds the stack's standbys again, so that they exclude the mounts with `standby: false`.
 fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
-    let labels = services.iter().flat_map(|service| &service.desired.spec.labels);
-    let names = Vec::from_iter(labels.filter(|it| it.0.starts_with(LABEL_EXCLUDE)).map(|it| it.1));
+    let labels = services.iter().map(|service| &service.desired.spec.labels);
+    let names = Vec::from_iter(labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels)));
     if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::time::Wall;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
+use skep_model::service::Labels;
 
 use crate::error::{CliError, plain};
 
@@ -49,9 +50,11 @@ impl Blob {
 
 impl Exported {
     /// Sets the creation time, in Unix microseconds, and one label.
-    pub(super) fn set_metadata(&mut self, created: i64, (key, value): (&str, &str)) {
+    pub(super) fn set_metadata(&mut self, created: i64, labels: Labels) {
         self.config["created"] = Wall(created.unsigned_abs()).to_string().into();
-        self.config["config"]["Labels"][key] = value.into();
+        for (key, value) in labels {
+            self.config["config"]["Labels"][key] = value.into();
+        }
     }
 }
 

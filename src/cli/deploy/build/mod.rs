@@ -22,6 +22,8 @@ use skep_model::engine::node::Node;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;
+use skep_model::label;
+use skep_model::service::Labels;
 
 use self::bases::Base;
 use self::builder::Builder;
@@ -35,9 +37,6 @@ use crate::error::{CliError, plain};
 use crate::output::age::{now_micros, parse_micros};
 use crate::output::progress_bar::ProgressBar;
 use crate::output::pull_progress;
-
-/// The image label with the builder's ID for each platform.
-const LABEL_BUILD: &str = "skep.build";
 
 /// Builds what `options` asks for, and marks the services whose images come from a build.
 pub(crate) fn run(
@@ -177,7 +176,7 @@ fn build_and_load(
     };
     // Another manager may have a newer image under the tag.
     let labels = inspect(image_of(&check(&ctx.client, service)?.spec))?.config.labels;
-    let loaded: Vec<_> = labels.get(LABEL_BUILD).map_or("", String::as_str).split(',').collect();
+    let loaded = label::BUILD_IDS.get(&labels).unwrap_or_default();
     let directory = layout.directory();
     let correct_architecture = |id: String, build: &Build, image: &str, platform: &Platform| {
         if !builder.has_other_architecture(&id, platform) {
@@ -209,7 +208,7 @@ fn build_and_load(
     let (mut ids, mut changed) = (Vec::new(), Vec::new());
     for (index, platform) in platforms.iter().enumerate() {
         let id = build_one(platform)?;
-        let is_changed = loaded.get(index) != Some(&id.as_str());
+        let is_changed = loaded.get(index) != Some(&id);
         changed.push(is_changed.then(|| export(id.clone(), platform)).transpose()?);
         ids.push(id);
     }
@@ -230,7 +229,9 @@ fn build_and_load(
     let previous = parse_micros(&inspect(&image)?.created).unwrap_or(0);
     let created = now_micros().max(previous + 1_000_000);
     for (mut exported, platform) in exports.into_iter().zip(platforms) {
-        exported.set_metadata(created, (LABEL_BUILD, &ids.join(",")));
+        let mut labels = Labels::new();
+        label::BUILD_IDS.set(&mut labels, ids.to_vec());
+        exported.set_metadata(created, labels);
         layout.add(exported, &image, platform)?;
     }
     let mut reader = ProgressBar::new("Sending", None).reader(layout.archive()?);

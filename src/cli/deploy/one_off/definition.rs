@@ -3,14 +3,12 @@
 use serde_json::{Value, json};
 use skep_compose::load::STANDARD_INPUT;
 use skep_compose::stack::{Service, Stack};
-use skep_model::compose_labels::{DEPENDS_ON, POST_START, PRE_STOP};
 use skep_model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use skep_model::engine::task::Task;
 use skep_model::host_path::may_hold_data;
 use skep_model::kind::{ServiceKind, StartMode};
-use skep_model::local_data::LABEL_NAMESPACE;
+use skep_model::label;
 use skep_model::service::CONSOLE_SIZE_LEVEL;
-use skep_model::volume::LABEL_PINNED;
 
 use crate::attach::exec::terminal_size;
 use crate::client::Client;
@@ -43,7 +41,7 @@ pub(crate) fn translate(project: &str, service: Value, mut root: Value) -> Resul
     let spec = &mut stack.services[0].spec;
     let name = spec.name.clone();
     for mount in container(spec).mounts.iter_mut().filter(|it| !is_unnamed(it, &name)) {
-        mount.volume_options.iter_mut().for_each(|it| drop(it.labels.remove(LABEL_NAMESPACE)));
+        mount.volume_options.iter_mut().for_each(|it| label::STACK.remove(&mut it.labels));
     }
     Ok(stack)
 }
@@ -60,7 +58,9 @@ pub(crate) fn mark_binds_local(client: &Client, service: &mut Service) {
 /// Turns a service into a job with one task. With `auto_remove`, the leader removes it afterwards.
 pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
     spec.mark_one_off(auto_remove);
-    spec.labels.retain(|key, _| ![DEPENDS_ON, POST_START, PRE_STOP].contains(&key.as_str()));
+    label::DEPENDS_ON.remove(&mut spec.labels);
+    label::POST_START.remove(&mut spec.labels);
+    label::PRE_STOP.remove(&mut spec.labels);
     let once = ReplicatedJob { max_concurrent: Some(1), total_completions: Some(1) };
     spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
     (spec.update_config, spec.rollback_config) = (None, None);
@@ -85,9 +85,7 @@ pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
             // Each node has its own copy, and the job must not claim one.
             node = replica.map(|task| &task.node_id);
             match &mut mount.volume_options {
-                Some(options) => {
-                    drop(options.labels.insert(LABEL_PINNED.to_owned(), "false".to_owned()))
-                }
+                Some(options) => label::PINNED.set(&mut options.labels, false),
                 None => job.shared_binds |= job.local_paths.is_empty(),
             }
         }

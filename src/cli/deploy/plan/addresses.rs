@@ -6,7 +6,7 @@
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::service::{LABEL_DETACHED, LABEL_RESERVED_ADDRESSES};
+use skep_model::label;
 use skep_model::task::TaskState;
 
 use super::networks::has_host;
@@ -134,11 +134,11 @@ impl AddressPlanner<'_> {
             .flat_map(|it| &it.task_template.networks)
             .filter(|it| !it.ipv4_address.is_empty());
         let mut attached = ServiceSpec { stopped: true, ..spec.clone() };
-        if let Some(list) = file().find_map(|it| it.labels.get(LABEL_RESERVED_ADDRESSES)) {
-            attached.labels.insert(LABEL_RESERVED_ADDRESSES.to_owned(), list.clone());
+        if let Some(list) = file().find_map(|it| label::RESERVED_ADDRESSES.get(&it.labels)) {
+            label::RESERVED_ADDRESSES.set(&mut attached.labels, list);
         }
         let mut detached = attached.clone();
-        detached.labels.insert(LABEL_DETACHED.to_owned(), String::new());
+        label::DETACHED.set(&mut detached.labels, label::Present);
         for attachment in &mut attached.task_template.networks {
             let network = self.cluster.networks.iter().find(|it| it.id == attachment.target);
             let Some(name) = network.map(|it| &it.name) else { continue };

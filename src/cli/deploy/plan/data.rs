@@ -7,7 +7,8 @@ use skep_model::engine::deploy::{
 };
 use skep_model::engine::service::ServiceSpec;
 use skep_model::host_path::may_hold_data;
-use skep_model::local_data::{DataLabels, LABEL_PINNED_NODE};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 
 use super::services::ServicePlan;
 use crate::client::Client;
@@ -54,7 +55,10 @@ fn without_planner(service: &ServicePlan, context: &DeployContext) -> ServiceDat
     let needs_plan = old.map_or(is_risky, |old| mounts(old) != mounts(new));
     ServiceDataPlan {
         labels: old.map(data_labels).unwrap_or_default(),
-        pin: old.and_then(|it| it.labels.get(LABEL_PINNED_NODE)).cloned().unwrap_or_default(),
+        pin: old
+            .and_then(|it| label::PINNED_NODE.get(&it.labels))
+            .map(|node| node.to_string())
+            .unwrap_or_default(),
         allowed_nodes: service.eligible_nodes.clone(),
         errors: Vec::from_iter(needs_plan.then(|| error.to_owned())),
         ..ServiceDataPlan::default()
@@ -72,10 +76,10 @@ pub(crate) fn apply(
         data.errors.iter().for_each(|message| origin.error(diagnostics, message));
         data.warnings.iter().for_each(|message| origin.warning(diagnostics, message));
         service.has_new_files = plan.copies.iter().any(|copy| copy.service == spec.name);
-        if !data.pin.is_empty() {
+        if let Ok(node) = data.pin.parse() {
             let placement = spec.task_template.placement.get_or_insert_default();
             placement.constraints.push(format!("node.id=={}", data.pin));
-            spec.labels.insert(LABEL_PINNED_NODE.to_owned(), data.pin.clone());
+            label::PINNED_NODE.set(&mut spec.labels, node);
         }
         // Any update runs a job again, so a job keeps its labels while only its group changes.
         let job = service.current.as_ref().filter(|_| spec.mode.replicated_job.is_some());
@@ -91,5 +95,5 @@ pub(crate) fn apply(
 }
 
 fn data_labels(spec: &ServiceSpec) -> Labels {
-    spec.labels.clone().into_iter().filter(|(key, _)| key.starts_with("skep.data.")).collect()
+    label::of_data_plan(&spec.labels)
 }

@@ -12,7 +12,7 @@ use skep_model::engine::image::{ImageInspect, ImageVariants};
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::strip_digest;
-use skep_model::project_record::LABEL_RESTORED;
+use skep_model::label;
 
 use crate::client::{Client, encode};
 use crate::context::Context;
@@ -68,7 +68,7 @@ impl<'a> Images<'a> {
         let current =
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_restored =
-            |it: &&ServiceSpec| it.labels.contains_key(LABEL_RESTORED) && !desired.is_rebuilt;
+            |it: &&ServiceSpec| label::RESTORED.is_set(&it.labels) && !desired.is_rebuilt;
         if let Some(restored) = current
             .filter(is_restored)
             .filter(|_| self.options.resolve_image != Some(ResolveImage::Always))

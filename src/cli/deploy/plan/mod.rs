@@ -19,12 +19,12 @@ use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Stack};
-use skep_model::compose_labels;
 use skep_model::engine::deploy::{DeployContext, DeployPlan};
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::sharing::SERVICE_PREFIX;
 use skep_model::verdict::Verdict;
@@ -302,8 +302,8 @@ fn keep_job_unnamed(service: &mut ServicePlan) {
     let (old, new) = (&current.spec.task_template, &spec.task_template);
     // The placement is not final yet.
     let is_unchanged = old.container_spec == new.container_spec && old.networks == new.networks;
-    if is_unchanged && !current.spec.labels.contains_key(compose_labels::CONTAINER_NAME) {
-        spec.labels.remove(compose_labels::CONTAINER_NAME);
+    if is_unchanged && !label::CONTAINER_NAME.is_set(&current.spec.labels) {
+        label::CONTAINER_NAME.remove(&mut spec.labels);
     }
 }
 

@@ -1,9 +1,9 @@
 //! Keeps the names of containers unique in the cluster. Commands and scripts find them by name.
 
 use skep_compose::diagnostic::Diagnostics;
-use skep_model::compose_labels::CONTAINER_NAME;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::ServiceKind;
+use skep_model::label;
 
 use super::services::ServicePlan;
 use crate::deploy::removal::Removal;
@@ -12,9 +12,9 @@ use crate::deploy::spec::{key_of, stack_of};
 /// The name that the service gives its first container, unless skep generates it.
 fn of(spec: &ServiceSpec) -> Option<String> {
     let own = spec.task_template.container_spec.iter().map(|it| &it.labels);
-    let declared = own.chain([&spec.labels]).find_map(|labels| labels.get(CONTAINER_NAME));
+    let declared = own.chain([&spec.labels]).find_map(|labels| label::CONTAINER_NAME.get(labels));
     let project = stack_of(&spec.labels).filter(|_| spec.kind() == ServiceKind::Compose);
-    declared.cloned().or_else(|| Some(format!("{}-{}-1", project?, key_of(spec))))
+    declared.map(str::to_owned).or_else(|| Some(format!("{}-{}-1", project?, key_of(spec))))
 }
 
 /// Whether one of the service's containers has this name.

@@ -2,10 +2,10 @@
 
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Network, Stack};
-use skep_model::compose_labels::{NETWORK, PROJECT};
 use skep_model::engine::Labels;
 use skep_model::engine::deploy::{DeployPlan, DeployRequest};
 use skep_model::engine::network::{Ipam, NetworkCreate, NetworkResource};
+use skep_model::label;
 use skep_model::network::Subnet;
 
 use crate::client::Client;
@@ -190,5 +190,5 @@ fn compare(
 
 /// Earlier releases and `stack deploy` give a network none of Compose's labels.
 fn user_labels(labels: &Labels) -> impl Iterator<Item = (&String, &String)> {
-    labels.iter().filter(|it| ![PROJECT, NETWORK].contains(&it.0.as_str()))
+    labels.iter().filter(|(key, _)| !label::PROJECT.has_name(key) && !label::NETWORK.has_name(key))
 }

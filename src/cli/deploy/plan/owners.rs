@@ -10,6 +10,7 @@ use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::stream::DETAIL_SERVICE;
 use skep_model::kind::StartMode;
+use skep_model::label;
 use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
 
 use super::services::ServicePlan;
@@ -17,10 +18,6 @@ use crate::client::{Client, container_path};
 use crate::deploy::cluster::Cluster;
 use crate::deploy::options::DeployOptions;
 use crate::deploy::spec::{container, network_mode, stack_of};
-
-/// The service label of an owner that another project has joined. The owner stays shareable without
-/// members, so that it does not restart for each `run --rm`.
-const LABEL_JOINED: &str = "skep.network-joined";
 
 /// Sets the network modes that depend on other projects. Returns the updates of their owners.
 pub(crate) fn resolve(
@@ -105,7 +102,7 @@ fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Dia
             && stack_of(&it.labels) != stack_of(&spec.labels)
     });
     let was_joined =
-        cluster.service(&spec.name).is_some_and(|it| it.spec.labels.contains_key(LABEL_JOINED));
+        cluster.service(&spec.name).is_some_and(|it| label::NETWORK_JOINED.is_set(&it.spec.labels));
     if can_own(spec) && (was_joined || member.is_some()) {
         share(spec);
     } else if let Some(member) = member.filter(|_| !*is_skipped && network_mode(spec) != SHAREABLE)
@@ -128,5 +125,5 @@ fn can_own(spec: &ServiceSpec) -> bool {
 
 fn share(spec: &mut ServiceSpec) {
     share_network(spec);
-    spec.labels.insert(LABEL_JOINED.to_owned(), "true".to_owned());
+    label::NETWORK_JOINED.set(&mut spec.labels, label::Present);
 }

@@ -13,15 +13,13 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Payload as Wanted;
 use skep_model::engine::Driver;
 use skep_model::engine::payload::{Payload, PayloadComparison, PayloadSpec};
+use skep_model::label;
 use skep_model::payload::NAME_CHARS_MAX;
 
 use crate::client::Client;
 use crate::deploy::removal::Removal;
 use crate::deploy::spec::stack_of;
 use crate::error::CliError;
-
-/// The label of a later version that holds the name of the first.
-const LABEL_VERSION_OF: &str = "skep.stack.version-of";
 
 /// Stands for the ID of an object until the deploy has created it.
 const PLACEHOLDER_ID: &str = "0000000000000000000000000";
@@ -100,8 +98,8 @@ impl PayloadPlan {
                 .then(|| Driver { name: "golang".into(), ..<_>::default() }),
         };
         let is_in_stack = |it: &Payload| stack_of(&it.spec.labels) == stack_of(&desired.labels);
-        let is_version = |it: &&Payload| match it.spec.labels.get(LABEL_VERSION_OF) {
-            Some(first) => *first == desired.name && is_in_stack(it),
+        let is_version = |it: &&Payload| match label::VERSION_OF.get(&it.spec.labels) {
+            Some(first) => first == desired.name && is_in_stack(it),
             None => it.spec.name == desired.name,
         };
         let versions: Vec<&Payload> = existing.iter().filter(is_version).collect();
@@ -119,7 +117,7 @@ impl PayloadPlan {
             None => next_name(&desired.name, &versions, existing),
         };
         if spec.name != desired.name {
-            spec.labels.insert(LABEL_VERSION_OF.to_owned(), desired.name.clone());
+            label::VERSION_OF.set(&mut spec.labels, &desired.name);
         }
         self.select_version(&desired.name, &spec.name, current.map_or(PLACEHOLDER_ID, |it| &it.id));
         let name = spec.name.clone();

@@ -3,17 +3,14 @@
 
 use skep_base::collections::BTreeMap;
 use skep_compose::stack::Defaults;
-use skep_model::compose_labels::{POST_START, mark_recreated};
+use skep_model::compose_labels::mark_recreated;
+use skep_model::label;
 use skep_model::service::UpdateState;
 
 use super::services::ServicePlan;
 use crate::deploy::options::DeployOptions;
 use crate::deploy::spec::container;
 use crate::deploy::wait::snapshot::{Outage, Snapshot};
-
-/// The service label with a checksum of the dependencies that have `restart: true`. It makes the
-/// restart due until the service is written, even if the deploy is interrupted.
-pub(crate) const LABEL_DEPENDENCIES: &str = "skep.stack.dependencies";
 
 /// Raises `ForceUpdate` where a restart is due. Returns a warning for each service that stays down.
 pub(crate) fn add(
@@ -30,7 +27,9 @@ pub(crate) fn add(
         let sum =
             watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
         let spec = &mut service.desired.spec;
-        spec.labels.extend(sum.map(|sum| (LABEL_DEPENDENCIES.to_owned(), format!("{sum:08x}"))));
+        if let Some(sum) = sum {
+            label::DEPENDENCIES_CHECKSUM.set(&mut spec.labels, label::Checksum(sum));
+        }
         if options.no_start {
             spec.stopped = service.current.iter().all(|it| it.spec.stopped);
             service.desired.depends_on.clear();
@@ -50,11 +49,12 @@ pub(crate) fn add(
             continue;
         }
         if options.recreated.contains(&spec.name)
-            || spec.labels.get(POST_START) != current.spec.labels.get(POST_START)
+            || label::POST_START.differs(&spec.labels, &current.spec.labels)
         {
             mark_recreated(&mut container(spec).labels);
         }
-        let [old, new] = [&current.spec, spec].map(|it| it.labels.get(LABEL_DEPENDENCIES));
+        let [old, new] =
+            [&current.spec, spec].map(|it| label::DEPENDENCIES_CHECKSUM.get(&it.labels));
         let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
             || service.has_new_files
             || options.restarted.contains(&spec.name);

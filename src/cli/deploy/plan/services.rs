@@ -7,11 +7,12 @@
 use serde_json::Value;
 use skep_base::collections::BTreeSet;
 use skep_compose::diagnostic::Diagnostics;
-use skep_compose::stack::{Dependency, Service as Wanted};
-use skep_model::compose_labels::RECREATED;
+use skep_compose::stack::Service as Wanted;
+use skep_model::dependency::Dependency;
 use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::error_code::ErrorCode;
+use skep_model::label;
 use skep_model::network::PREDEFINED;
 
 use super::images::Images;
@@ -237,8 +238,9 @@ fn refuse_one_off(current: &ServiceSpec) -> Result<(), CliError> {
 /// Keeps the counts of forced restarts and of new containers, which no file has.
 fn keep_counters(spec: &mut ServiceSpec, current: &ServiceSpec) {
     spec.task_template.force_update = current.task_template.force_update;
-    let count = current.task_template.container_spec.iter().find_map(|it| it.labels.get(RECREATED));
-    container(spec).labels.extend(count.map(|it| (RECREATED.to_owned(), it.clone())));
+    if let Some(old) = &current.task_template.container_spec {
+        label::RECREATED.copy(&old.labels, &mut container(spec).labels);
+    }
 }
 
 /// Has the daemon validate `spec` and fill in its defaults, without networks that do not exist.
@@ -275,7 +277,7 @@ fn check(
 
 /// Covers the container without IDs, which are not known before its first deploy.
 fn checksum(mut container: ContainerSpec) -> u32 {
-    container.labels.remove(RECREATED);
+    label::RECREATED.remove(&mut container.labels);
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
     container.configs.iter_mut().for_each(|it| it.config_id.clear());
     crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())

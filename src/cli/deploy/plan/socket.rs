@@ -1,9 +1,11 @@
 //! Places the services that see all nodes through a mounted API socket. Only managers serve that view.
 
-use skep_base::api_access::{ApiAccess, LABEL_VIEW, VIEW_CLUSTER};
+use skep_base::api_access::ApiAccess;
+use skep_base::api_access::ApiView;
 use skep_compose::diagnostic::Diagnostics;
 use skep_model::engine::deploy::DeployPlan;
 use skep_model::engine::service::ServiceSpec;
+use skep_model::label;
 
 use super::services::ServicePlan;
 use crate::deploy::cluster::Cluster;
@@ -46,12 +48,12 @@ pub(crate) fn place(
 
 /// The widest access among the sockets of a service that has the cluster view.
 fn cluster_access(spec: &ServiceSpec) -> Option<ApiAccess> {
-    let view = spec.task_template.container_spec.as_ref()?.labels.get(LABEL_VIEW)?;
+    let view = label::API_VIEW.get(&spec.task_template.container_spec.as_ref()?.labels)?;
     let is_mounted = |access: &ApiAccess| {
         mounts(spec).iter().any(|it| ApiAccess::from_source(&it.source) == Some(*access))
     };
     let is_global = spec.mode.is_global();
-    ApiAccess::ALL.into_iter().find(is_mounted).filter(|_| view == VIEW_CLUSTER && !is_global)
+    ApiAccess::ALL.into_iter().find(is_mounted).filter(|_| view == ApiView::Cluster && !is_global)
 }
 
 fn is_manager(cluster: &Cluster, node: &str) -> bool {

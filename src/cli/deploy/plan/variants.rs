@@ -12,7 +12,7 @@ use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::image::variant::{ImageVariant, Need, select};
-use skep_model::local_data::LABEL_IMAGE;
+use skep_model::label;
 
 use crate::client::{Client, encode};
 use crate::deploy::cluster::Cluster;
@@ -217,7 +217,7 @@ fn choose_new(
     let need = desired.platform.as_ref().map_or(Need::Any, Need::Platform);
     // A node's tag may name the manifest that another service has selected.
     let may_ask = desired.resolve_image != Some(ResolveImage::Never)
-        && spec.labels.get(LABEL_IMAGE).is_none_or(|it| !it.contains('@'));
+        && label::FILE_IMAGE.get(&spec.labels).is_none_or(|it| !it.contains('@'));
     if let ([only], true) = (&image.variants[..], may_ask)
         && desired.platform.as_ref() != Some(&only.platform)
         && let Some(index) = Image::fetch(client, strip_digest(&image.name))
@@ -265,7 +265,7 @@ fn unused_platform(
 /// Whether the files of both specs name the same image, as `app` and `app:latest` do.
 pub(super) fn has_same_name(one: &ServiceSpec, other: &ServiceSpec) -> bool {
     let name = |spec: &ServiceSpec| {
-        Reference::parse(spec.labels.get(LABEL_IMAGE)?).ok().map(Reference::with_default_tag)
+        Reference::parse(label::FILE_IMAGE.get(&spec.labels)?).ok().map(Reference::with_default_tag)
     };
     name(one) == name(other)
 }

@@ -23,7 +23,7 @@ use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
-use skep_model::local_data::LABEL_IMAGE_PATH;
+use skep_model::label;
 use skep_model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
 use skep_model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
 use skep_os::disk::state_file::{self, StateFileError};
@@ -318,7 +318,7 @@ impl Volumes {
     }
 
     /// What the node reports about a named volume. Gives the volume a stamp if it has none.
-    fn describe(&self, Volume { name, mut labels, options, .. }: Volume) -> Option<NodeVolume> {
+    fn describe(&self, Volume { name, labels, options, .. }: Volume) -> Option<NodeVolume> {
         if is_anonymous(&name) {
             return None;
         }
@@ -333,7 +333,7 @@ impl Volumes {
                 Stamp::default()
             })
         });
-        let image_path = labels.remove(LABEL_IMAGE_PATH).unwrap_or_default();
+        let image_path = label::IMAGE_PATH.get(&labels).unwrap_or_default().to_owned();
         Some(NodeVolume { name, local: is_node_local(&options), stamp, image_path, inode: 0 })
     }
 

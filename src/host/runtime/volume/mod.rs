@@ -34,7 +34,7 @@ use skep_base::error_chain;
 use skep_base::id::TaskId;
 use skep_base::sync::Mutex;
 use skep_base::time::Wall;
-use skep_model::local_data::LABEL_IMAGE_PATH;
+use skep_model::label;
 use skep_model::local_volume::Volume;
 use skep_model::service::Labels;
 use skep_model::volume_options::MountOptions;
@@ -111,9 +111,9 @@ impl VolumeMetadata {
     /// Adds the labels of an image volume to an existing volume, such as an imported one. Without
     /// them, the node would not report the path, and the leader would not claim the volume.
     fn mark_image_volume(volume_dir: &Path, labels: &Labels) -> Result<(), RuntimeError> {
-        let Some(path) = labels.get(LABEL_IMAGE_PATH) else { return Ok(()) };
+        let Some(path) = label::IMAGE_PATH.get(labels) else { return Ok(()) };
         let mut metadata = Self::read(volume_dir);
-        if metadata.labels.get(LABEL_IMAGE_PATH) == Some(path) {
+        if label::IMAGE_PATH.get(&metadata.labels) == Some(path) {
             return Ok(());
         }
         metadata.labels.extend(labels.clone());

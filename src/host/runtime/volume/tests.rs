@@ -160,7 +160,7 @@ fn an_existing_volume_becomes_an_image_volume_but_gets_no_other_labels() {
     let root = std::env::temp_dir().join(format!("skep-volume-label-{}", std::process::id()));
     let (volumes, none) = (Volumes::for_test(root.clone()), Labels::new());
     volumes.create("db", &none, &none).unwrap();
-    for (key, is_added) in [("team", false), (LABEL_IMAGE_PATH, true)] {
+    for (key, is_added) in [("team", false), ("skep.image-volume", true)] {
         volumes.ensure("db", &Labels::from([(key.into(), "/data".into())]), &none).unwrap();
         assert_eq!(volumes.get("db").unwrap().labels.contains_key(key), is_added, "{key}");
     }

@@ -11,8 +11,9 @@ use skep_model::engine::volume::{
     BindClaim, KIND_BROKEN_LINK, KIND_DEVICE, KIND_FILE, KIND_SOCKET,
 };
 use skep_model::host_path::may_hold_data;
+use skep_model::label;
 use skep_model::local_data::{DataLabels, overlaps};
-use skep_model::volume::{LABEL_PINNED, argument, is_bind};
+use skep_model::volume::{argument, is_bind};
 use skep_model::volume_copy::{LEVEL, Mismatch};
 
 use super::Planner;
@@ -42,7 +43,7 @@ impl Planner<'_> {
         let is_data = match is_relative {
             true => !path.ends_with(".sock"),
             false => {
-                is_bind(path) && may_hold_data(path) && !source.has_label(LABEL_PINNED, "false")
+                is_bind(path) && may_hold_data(path) && source.label(&label::PINNED) != Some(false)
             }
         };
         let is_everywhere = || {

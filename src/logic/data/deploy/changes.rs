@@ -1,7 +1,8 @@
 //! Reports changes that separate a service from data which it has claimed.
 
+use skep_model::label;
 use skep_model::local_data::{parse_volume_name, path_volume_name};
-use skep_model::volume::{LABEL_PINNED, describe, is_bind, is_node_local};
+use skep_model::volume::{describe, is_bind, is_node_local};
 
 use super::service::{Definition, Planned, Source};
 use super::{Planner, pins};
@@ -73,8 +74,8 @@ impl Planner<'_> {
             return;
         }
         let empty = new.filter(|new| {
-            let is_data =
-                is_node_local(&new.mount.driver_options) && !new.has_label(LABEL_PINNED, "false");
+            let is_data = is_node_local(&new.mount.driver_options)
+                && new.label(&label::PINNED) != Some(false);
             new.mount.keeps_image_path() || (is_data && self.starts_empty(service, new))
         });
         let message = match &empty {

@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 
 use skep_base::id::NodeId;
 use skep_model::kind::ServiceKind;
-use skep_model::local_data::LABEL_PREFERRED_NODE;
+use skep_model::label;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::HOST_GATEWAY;
 use skep_model::volume::is_bind;
@@ -51,9 +51,7 @@ impl Placement<'_> {
 
     /// The node that an earlier deploy has chosen. It may have an image volume that it has yet to report.
     fn earlier_choice(&self) -> Option<NodeId> {
-        let choice = |it: &&Planned<'_>| {
-            it.old.as_ref()?.spec().labels.get(LABEL_PREFERRED_NODE)?.parse().ok()
-        };
+        let choice = |it: &&Planned<'_>| label::PREFERRED_NODE.get(&it.old.as_ref()?.spec().labels);
         self.members.iter().find_map(choice)
     }
 

@@ -2,7 +2,7 @@
 //! on binds. The first deploy at their feature level removes the pins, except from global services.
 
 use skep_base::id::NodeId;
-use skep_model::local_data::LABEL_PINNED_NODE;
+use skep_model::label;
 use skep_model::volume::is_bind;
 use skep_model::volume_copy::LEVEL;
 
@@ -12,7 +12,7 @@ use super::service::{Definition, Planned};
 
 /// The node to which an earlier deploy pinned the service.
 pub(super) fn of(service: &Definition<'_>) -> Option<NodeId> {
-    service.spec().labels.get(LABEL_PINNED_NODE)?.parse().ok()
+    label::PINNED_NODE.get(&service.spec().labels)
 }
 
 impl Planner<'_> {

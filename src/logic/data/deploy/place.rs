@@ -3,7 +3,8 @@
 use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_base::id::NodeId;
-use skep_model::local_data::{DataLabels, LABEL_MOVES, LABEL_PREFERRED_NODE};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
 use skep_model::task::Task;
 use skep_model::volume::{argument, describe, is_bind};
@@ -277,12 +278,15 @@ impl Planner<'_> {
             nodes.first().filter(|_| placement.is_chosen && catalog.has_level(BIND_LEVEL, &[]));
         for service in &placement.members {
             let mut result = service.result.borrow_mut();
-            for (key, new) in [
-                (LABEL_PREFERRED_NODE, chosen.map(NodeId::to_string)),
-                (LABEL_MOVES, placement.follows.then(|| "0".to_owned())),
-            ] {
-                let old = || service.old.as_ref()?.spec().labels.get(key).cloned();
-                result.labels.extend(new.or_else(old).map(|it| (key.to_owned(), it)));
+            if let Some(old) = &service.old {
+                label::PREFERRED_NODE.copy(&old.spec().labels, &mut result.labels);
+                label::MOVES.copy(&old.spec().labels, &mut result.labels);
+            }
+            if let Some(node) = chosen {
+                label::PREFERRED_NODE.set(&mut result.labels, *node);
+            }
+            if placement.follows {
+                label::MOVES.set(&mut result.labels, 0);
             }
             result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
             result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();

@@ -9,6 +9,7 @@ use skep_base::id::{NodeId, ServiceId};
 use skep_model::engine::deploy::{MountContext, ServiceDataPlan};
 use skep_model::host_path::{is_configuration_file, may_hold_data};
 use skep_model::kind::ServiceKind;
+use skep_model::label::Label;
 use skep_model::local_data::DataLabels;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
@@ -136,8 +137,9 @@ impl Source<'_> {
         if let MountKind::Volume { subpath, .. } = &self.mount.kind { subpath } else { "" }
     }
 
-    pub(super) fn has_label(&self, key: &str, value: &str) -> bool {
-        matches!(&self.mount.kind, MountKind::Volume { labels, .. } if labels.get(key).is_some_and(|it| it == value))
+    pub(super) fn label(&self, label: &Label<bool>) -> Option<bool> {
+        let MountKind::Volume { labels, .. } = &self.mount.kind else { return None };
+        label.get(labels)
     }
 }
 

@@ -8,10 +8,11 @@
 use skep_base::id::NodeId;
 use skep_model::host_path::may_hold_data;
 use skep_model::image::reference::Reference;
-use skep_model::local_data::{LABEL_NAMESPACE, overlaps, parse_volume_name};
+use skep_model::label;
+use skep_model::local_data::{overlaps, parse_volume_name};
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, ServiceSpec};
-use skep_model::volume::{LABEL_SHAREABLE, describe, is_bind};
+use skep_model::volume::{describe, is_bind};
 
 use super::service::{Definition, Planned, Source};
 use super::{Planner, pins};
@@ -105,7 +106,7 @@ impl Planner<'_> {
     /// Warns if a new service starts empty at a path at which a removed service of its stack has
     /// left an image volume or an anonymous volume.
     fn check_removed_services(&self, service: &Planned<'_>) {
-        let stack = service.new.spec().labels.get(LABEL_NAMESPACE);
+        let stack = label::STACK.get(&service.new.spec().labels);
         let Some(stack) = stack.filter(|_| service.old.is_none()) else { return };
         for (name, record) in self.catalog.records(&format!("{stack}_")) {
             for old in record.claims.iter().map(|claim| claim.service.as_str()) {
@@ -144,7 +145,7 @@ impl Planner<'_> {
 
     fn check_outsider(&self, service: &Planned<'_>, other: &Definition<'_>) {
         let (old, own, mut taken) = (other.name(), written(&service.new), written(other));
-        let remedy = match other.spec().labels.get(LABEL_NAMESPACE) {
+        let remedy = match label::STACK.get(&other.spec().labels) {
             Some(stack) => format!(
                 "deploy under the name {stack} to keep that stack's volumes, or run 'skep stack rm \
                  --detach=false {stack}' first to start without those that are named after it"
@@ -180,9 +181,9 @@ impl Planner<'_> {
         let cause =
             format!("service {old} runs the same image and already writes to {}", describe(&name));
         let [new, running] = [service.new.spec(), other.spec()].map(|spec| {
-            let (stack, container) = (spec.labels.get(LABEL_NAMESPACE), &spec.task.container);
+            let (stack, container) = (label::STACK.get(&spec.labels), &spec.task.container);
             (
-                spec.name.as_str().strip_prefix(stack.map_or("", String::as_str)),
+                spec.name.as_str().strip_prefix(stack.unwrap_or_default()),
                 [&container.command, &container.args],
             )
         });
@@ -219,7 +220,7 @@ fn has_same_image(a: &ServiceSpec, b: &ServiceSpec) -> bool {
 fn written<'a>(service: &'a Definition<'_>) -> Vec<Source<'a>> {
     let mut sources = service.sources();
     sources.retain(|it| {
-        !it.mount.read_only && !it.has_label(LABEL_SHAREABLE, "true") && may_hold_data(&it.name)
+        !it.mount.read_only && it.label(&label::SHAREABLE) != Some(true) && may_hold_data(&it.name)
     });
     sources
 }

@@ -1,7 +1,6 @@
 //! Bind sources have the rules of volumes, and a standby follows what its group mounts.
 
 use skep_base::id::NodeId;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use skep_model::node::NodeState;
 use skep_model::service::Mode;
 use skep_model::service::{Device, ServiceSpec};
@@ -139,7 +138,7 @@ fn an_exited_run_prevents_neither_a_move_nor_a_takeover() {
     swarm.create("job", &["extra"], |it| {
         with_bind(it, "/srv");
         it.mode = Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
-        it.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|key| (key.into(), "True".into())));
+        skep_model::compose_labels::mark(&mut it.labels, "app", "tool", true);
     });
     let presence = [(NodeId::new(1), Presence::Absent)].into();
     let plan = takeover::plan(swarm.0.manager.store(), NodeId::new(3), &presence);

@@ -3,8 +3,8 @@
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
 use skep_base::time::Time;
+use skep_model::label;
 use skep_model::load::NodeLoad;
-use skep_model::local_data::LABEL_NAMESPACE;
 use skep_model::node::{Availability, NodeState};
 use skep_model::task::TaskState;
 
@@ -15,7 +15,7 @@ const PI1: NodeId = NodeId::new(1);
 
 fn web_on_pi1() -> Swarm {
     let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
-    swarm.create("web", &[], |spec| _ = spec.labels.insert(LABEL_NAMESPACE.into(), "app".into()));
+    swarm.create("web", &[], |spec| label::STACK.set(&mut spec.labels, "app"));
     swarm.assert_runs_on(&["web"], "pi1");
     swarm
 }

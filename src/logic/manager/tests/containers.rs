@@ -1,7 +1,7 @@
 //! Containers that outlive their tasks, on a manager with three workers.
 
 use skep_base::id::TaskId;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE, mark_recreated};
+use skep_model::compose_labels::mark_recreated;
 use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
 use skep_model::node::Availability;
 use skep_model::service::{Mode, PublishMode, RestartCondition};
@@ -16,7 +16,7 @@ impl Swarm {
     fn with_project(level: u32, mode: Mode, condition: RestartCondition) -> Self {
         let mut swarm = Self::at_level(level, &[]);
         swarm.create("web", &[], |spec| {
-            spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), "False".into())));
+            skep_model::compose_labels::mark(&mut spec.labels, "app", "web", false);
             spec.task.container.labels = spec.labels.clone();
             (spec.mode, spec.task.restart.condition) = (mode, condition);
         });

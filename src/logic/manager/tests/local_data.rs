@@ -3,8 +3,8 @@
 
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
-use skep_model::local_data::{DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 use skep_model::node::{Availability, NodeSpec, NodeState};
 use skep_model::service::sharing::Share;
 use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
@@ -265,7 +265,7 @@ fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
     let node = NodeId::new(2).to_string();
     swarm.create("app", &[], |it| {
         it.task.placement.constraints.push(format!("node.id=={node}"));
-        it.labels.insert(LABEL_PINNED_NODE.to_owned(), node.clone());
+        label::PINNED_NODE.set(&mut it.labels, node.parse().unwrap());
     });
     swarm.set_state(2, NodeState::Down);
     swarm.assert_waits("app", "the service's files are on pi2, which is down");
@@ -307,7 +307,7 @@ fn services_that_share_a_tmpfs_stay_together() {
 }
 
 fn in_stack(spec: &mut ServiceSpec) {
-    spec.labels.insert(LABEL_NAMESPACE.into(), "s".into());
+    label::STACK.set(&mut spec.labels, "s");
 }
 
 #[test]
@@ -619,9 +619,7 @@ fn a_drain_keeps_a_compose_group_until_the_successor_of_its_owner_is_prepared() 
         [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
         for (name, mode) in [("vpn", "shareable"), ("app", "service:vpn")] {
             swarm.create(name, if has_data && name == "app" { &["data"] } else { &[] }, |it| {
-                let labels =
-                    [PROJECT, SERVICE, ONE_OFF].map(|key| (key.to_owned(), name.to_owned()));
-                it.task.container.labels.extend(labels);
+                skep_model::compose_labels::mark(&mut it.task.container.labels, name, name, false);
                 it.task.container.options.sharing.network = Share::parse(mode).unwrap();
             });
         }
@@ -655,8 +653,7 @@ fn a_drain_keeps_compose_services_that_share_a_tmpfs_until_their_successors_are_
     [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
     for name in ["a", "b"] {
         swarm.create(name, &[], |it| {
-            let labels = [PROJECT, SERVICE, ONE_OFF].map(|key| (key.to_owned(), name.to_owned()));
-            it.task.container.labels.extend(labels);
+            skep_model::compose_labels::mark(&mut it.task.container.labels, name, name, false);
             with_tmpfs(it);
         });
     }

@@ -1,6 +1,5 @@
 //! The records of Compose projects.
 
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use skep_model::project_record::{ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
 
 use super::Harness;
@@ -10,9 +9,7 @@ use crate::manager::io::Command;
 impl Harness {
     fn create_in_project(&mut self, project: &str, image: &str, is_run: bool) {
         let mut spec = fixture::spec(&format!("{project}_db"), image, 0);
-        let labels =
-            [(PROJECT, project), (SERVICE, "db"), (ONE_OFF, if is_run { "True" } else { "False" })];
-        spec.labels.extend(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        skep_model::compose_labels::mark(&mut spec.labels, project, "db", is_run);
         self.send_command(Command::CreateService { spec: Box::new(spec.validate().unwrap()) });
     }
 

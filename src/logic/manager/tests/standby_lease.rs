@@ -2,7 +2,8 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::lease::{EXTENDED_LEVEL, LABEL_FAILOVER_AFTER, Lease};
+use skep_model::label;
+use skep_model::lease::{EXTENDED_LEVEL, Lease};
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::{OnDisconnect, ServiceSpec};
 use skep_model::standby::{Freshness, Goal, LEVEL, Phase};
@@ -125,7 +126,7 @@ fn the_first_task_of_a_deploy_gets_the_lease_of_its_future_standby() {
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.connect(3, &[], level_of_pi3);
         swarm.create("db", &["data"], |spec| {
-            spec.labels.insert(LABEL_FAILOVER_AFTER.to_owned(), "2m0s".to_owned());
+            label::FAILOVER_AFTER.set(&mut spec.labels, Span::from_secs(120));
         });
         let first = swarm.0.task("db.1");
         assert_eq!(first.lease(), first_lease);

@@ -12,7 +12,8 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
-use skep_model::local_data::{LABEL_PINNED_NODE, contains};
+use skep_model::label;
+use skep_model::local_data::contains;
 use skep_model::node::NodeState;
 use skep_model::service::{Mount, Service};
 use skep_model::task::Task;
@@ -98,7 +99,7 @@ fn check_follows(
 ) -> Result<(), String> {
     let spec = &service.spec;
     let is_member = group.services().any(|member| member.id == service.id);
-    if is_member && spec.labels.get(LABEL_PINNED_NODE) == Some(&from.to_string()) {
+    if is_member && label::PINNED_NODE.get(&spec.labels) == Some(from) {
         return Err(format!(
             "an earlier deploy has pinned service {} to its node: deploy its stack again",
             spec.name

@@ -2,14 +2,13 @@
 
 use skep_base::id::NetworkId;
 use skep_base::time::Span;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
+use skep_model::label;
 use skep_model::node::Platform;
 use skep_model::service::{
     Device, FailureAction, Mode, Mount, NetworkAttachment, OnDisconnect, PublishMode,
     RestartCondition, ServiceSpec, UpdateOrder,
 };
 use skep_model::task::TaskState;
-use skep_model::volume::{LABEL_PINNED, LABEL_SHAREABLE};
 
 use crate::fixture;
 
@@ -42,8 +41,8 @@ fn parse_action(text: &str) -> FailureAction {
 fn parse_volume(text: &str) -> Mount {
     let (name, option) = text.split_once(':').unwrap_or((text, ""));
     let labels: &[_] = match option {
-        "unpinned" => &[(LABEL_PINNED, "false")],
-        "shareable" => &[(LABEL_SHAREABLE, "true")],
+        "unpinned" => &[(label::PINNED, false)],
+        "shareable" => &[(label::SHAREABLE, true)],
         _ => &[],
     };
     let mut mount = fixture::volume(name, labels);
@@ -75,8 +74,8 @@ pub(super) fn apply_options(spec: &mut ServiceSpec, text: &str) {
                 };
             }
             "compose" => {
-                let labels = [(PROJECT, value), (SERVICE, "web"), (ONE_OFF, "False")];
-                spec.labels = labels.map(|(key, it)| (key.to_owned(), it.to_owned())).into();
+                spec.labels.clear();
+                skep_model::compose_labels::mark(&mut spec.labels, value, "web", false);
                 spec.task.container.labels.clone_from(&spec.labels);
             }
             "schedule" => spec.schedule = fixture::schedule(value),

@@ -4,7 +4,7 @@
 //! it has `on-disconnect=stop` or the same deploy replaces it. The user is warned of both.
 
 use skep_base::id::TaskId;
-use skep_model::local_data::{LABEL_KEEPS_IMAGE_VOLUMES, LABEL_NAMESPACE};
+use skep_model::label;
 use skep_model::service::{Mount, MountKind};
 use skep_model::task::Task;
 use skep_model::volume_copy::LEVEL;
@@ -18,7 +18,7 @@ pub(in crate::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
     let has_more = |task: &Task| {
         task.spec.container.mounts.iter().any(Mount::keeps_image_path) && task.is_active()
     };
-    service.spec.labels.contains_key(LABEL_NAMESPACE)
+    label::STACK.is_set(&service.spec.labels)
         && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_more)
 }
 
@@ -46,7 +46,7 @@ pub(super) fn keep_after_scale_down(tx: &mut Transaction<'_>, ids: &[TaskId]) {
     let is_unmarked =
         |task: &&Task| task.is_active() && !task.keeps_image_volumes() && !tx.is_outdated(task);
     for mut task in tasks.filter(is_unmarked).cloned().collect::<Vec<_>>() {
-        task.service_labels.insert(LABEL_KEEPS_IMAGE_VOLUMES.to_owned(), true.to_string());
+        label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, true);
         tx.insert(task);
     }
 }

@@ -9,7 +9,8 @@ use skep_model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectSt
 use skep_model::engine::project_backup::{MANIFEST, SavedService, is_directory_name};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::volume::DataStatus;
-use skep_model::local_data::{LABEL_IMAGE, contains};
+use skep_model::label;
+use skep_model::local_data::contains;
 use skep_model::standby::READ_ONLY_BYTES_MAX;
 use skep_model::volume::{argument, is_bind};
 
@@ -339,7 +340,7 @@ pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
     SavedService {
         key: key_of(spec).to_owned(),
         image: image_of(spec).to_owned(),
-        file_image: spec.labels.get(LABEL_IMAGE).cloned().unwrap_or_default(),
+        file_image: label::FILE_IMAGE.get(&spec.labels).unwrap_or_default().to_owned(),
         constraints: placement.constraints,
         platforms: placement.platforms,
     }

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use skep_compose::load::{Need, STANDARD_INPUT};
 use skep_compose::project::Project;
-use skep_model::compose_labels::CONFIG_FILES;
 use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::label;
 
 use crate::context::Context;
 use crate::deploy::apply::project_files;
@@ -82,8 +82,7 @@ fn apply(options: &mut LoadOptions, stored: &[String], directory: &Path) {
 /// The Compose files of a service that was deployed with more of them than `file` has, as with
 /// `COMPOSE_FILE`. Otherwise none.
 fn files_in_labels(specs: &[ServiceSpec], file: &Project) -> Vec<String> {
-    let labels = specs.iter().filter_map(|spec| spec.labels.get(CONFIG_FILES));
-    let lists = labels.map(|label| Vec::from_iter(label.split(',').map(str::to_owned)));
+    let lists = specs.iter().filter_map(|spec| label::CONFIG_FILES.get(&spec.labels));
     let is_extension = |paths: &Vec<String>| {
         paths.first().is_some_and(|first| Path::new(first).parent() == Some(&file.directory))
             && paths.iter().all(|path| Path::new(path).is_file())

@@ -3,11 +3,11 @@
 use skep_base::collections::BTreeSet;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
+use skep_model::label;
 use skep_model::update_labels::UpdateLabels;
 
 use crate::client::{Client, services};
 use crate::deploy::apply::failed_to;
-use crate::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::deploy::plan::variants::Manifests;
 use crate::deploy::spec::{container, image_of};
 use crate::error::CliError;
@@ -95,9 +95,7 @@ impl Change {
     /// Gives `spec` the image of `target`, and marks the update as unfinished.
     pub(super) fn set_image(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
         copy_pin(&mut spec.task_template, &target.task_template);
-        if let Some(checksum) = target.labels.get(LABEL_DEPENDENCIES) {
-            spec.labels.insert(LABEL_DEPENDENCIES.to_owned(), checksum.clone());
-        }
+        label::DEPENDENCIES_CHECKSUM.copy(&target.labels, &mut spec.labels);
         let platforms = self.old.task_template.placement.clone().unwrap_or_default().platforms;
         UpdateLabels::edit(&mut spec.labels, |it| {
             (it.previous_image, it.previous_platforms) =

@@ -4,7 +4,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::{has_tag, strip_digest};
-use skep_model::local_data::LABEL_IMAGE;
+use skep_model::label;
 use skep_model::verdict::Verdict;
 
 use super::change::Change;
@@ -49,7 +49,7 @@ pub(super) fn exemption(
         Some("its pull_policy allows no pull")
     } else if OPT_OUTS.iter().any(opts_out) {
         Some("its label excludes it from Watchtower's updates")
-    } else if labels.get(LABEL_IMAGE).is_some_and(|name| name.contains('@'))
+    } else if label::FILE_IMAGE.get(labels).is_some_and(|name| name.contains('@'))
         || !has_tag(strip_digest(image))
     {
         Some("its image is pinned to a digest")

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use skep_base::collections::BTreeSet;
 use skep_base::escape;
-use skep_compose::stack::Condition;
-use skep_model::compose_labels::POST_START;
+use skep_model::dependency::Condition;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::system::Info;
 use skep_model::engine::task::Task;
@@ -24,6 +23,7 @@ use crate::client::query::Filters;
 use crate::client::{Client, encode};
 use crate::context::{Context, Destination};
 use crate::deploy::apply::hooks;
+use crate::deploy::apply::hooks::Hook;
 use crate::deploy::cluster;
 use crate::deploy::options::Goal;
 use crate::deploy::spec::image_of;
@@ -169,7 +169,7 @@ impl<'a> Monitor<'a> {
             if watched.progress.satisfies(Condition::Started)
                 && !std::mem::replace(&mut watched.has_run_hooks, true)
             {
-                let result = hooks::run(ctx, &service.spec, POST_START, &watched.earlier);
+                let result = hooks::run(ctx, &service.spec, Hook::PostStart, &watched.earlier);
                 failure = failure.or(result.err().map(|error| error.to_string()));
             }
             if is_late && ready_secs.is_none() {

@@ -6,6 +6,7 @@ use skep_model::engine::node::Node;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::image::reference::strip_digest;
+use skep_model::label;
 
 use super::change::{Change, Stage};
 use super::images::{self, Lookups};
@@ -17,7 +18,6 @@ use crate::credentials::registry_auth;
 use crate::deploy::cluster;
 use crate::deploy::plan;
 use crate::deploy::plan::images::is_older;
-use crate::deploy::plan::restarts::LABEL_DEPENDENCIES;
 use crate::deploy::plan::services::{ServicePlan, deployed_checksum};
 use crate::deploy::plan::update_state::has_failed;
 use crate::deploy::plan::variants::{self, Manifests};
@@ -277,7 +277,7 @@ impl Planner<'_> {
             }
         }
         for (sum, spec) in sums.iter().zip([&mut change.old, &mut change.new]) {
-            spec.labels.insert(LABEL_DEPENDENCIES.to_owned(), format!("{sum:08x}"));
+            label::DEPENDENCIES_CHECKSUM.set(&mut spec.labels, label::Checksum(*sum));
         }
         Ok(true)
     }

@@ -1,9 +1,9 @@
 //! Finishes an unfinished update whose services work by now, as after a repair and `up`. Otherwise a
 //! rollback of the next update would return to this one's images and data.
 
-use skep_compose::stack::Condition;
-use skep_model::compose_labels::POST_START;
+use skep_model::dependency::Condition;
 use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::label;
 use skep_model::update_labels::UpdateLabels;
 use skep_model::verdict::Verdict;
 
@@ -57,7 +57,7 @@ fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
     let is_rolled_back =
         failed_image.is_some() && previous_image.as_deref() == Some(image_of(spec));
     // No task shows the result of a hook.
-    let has_hook = spec.labels.contains_key(POST_START);
+    let has_hook = label::POST_START.is_set(&spec.labels);
     if spec.stopped || has_hook || is_rolled_back || snapshot.has_outdated(service) {
         return false;
     }

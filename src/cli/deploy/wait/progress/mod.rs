@@ -1,7 +1,7 @@
 //! Follows the services of a stack until they run, complete or fail.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_compose::stack::Condition;
+use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::{PullStatus, Task};
 use skep_model::service::UpdateState;

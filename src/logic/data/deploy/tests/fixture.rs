@@ -7,12 +7,10 @@ use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;
 use skep_model::cluster::Cluster;
-use skep_model::compose_labels::{ONE_OFF, PROJECT, SERVICE};
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
-use skep_model::local_data::{
-    DataLabels, LABEL_NAMESPACE, LABEL_PINNED_NODE, LABEL_PREFERRED_NODE,
-};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 use skep_model::network::HOST;
 use skep_model::node::{Availability, Node, NodeState};
 use skep_model::service::{
@@ -51,7 +49,7 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
     let (mut words, mut context) = (text.split(' '), MountContext::default());
     let name = words.next().unwrap();
     let mut spec = fixture::spec(name, &format!("{}:1", &name[..1]), 1);
-    spec.labels.insert(LABEL_NAMESPACE.into(), String::new());
+    label::STACK.set(&mut spec.labels, "");
     for word in words {
         let container = &mut spec.task.container;
         match word.split(':').collect::<Vec<_>>()[..] {
@@ -71,9 +69,7 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
             }
             ["arg", arg] => container.args.push(arg.into()),
             ["compose"] => {
-                container
-                    .labels
-                    .extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), String::new())));
+                skep_model::compose_labels::mark(&mut container.labels, "", "", false);
                 spec.labels.extend(container.labels.clone());
             }
             ["gateway"] => container.hosts.push("host-gateway host".into()),
@@ -87,9 +83,7 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
                 path_in_container: String::new(),
                 permissions: String::new(),
             }),
-            ["once"] => {
-                spec.labels.extend([PROJECT, SERVICE, ONE_OFF].map(|it| (it.into(), "True".into())))
-            }
+            ["once"] => skep_model::compose_labels::mark(&mut spec.labels, "True", "True", true),
             ["skipped"] => context.is_skipped = true,
             ["job"] => spec.mode = JOB,
             ["scheduled"] => (spec.mode, spec.schedule) = (JOB, fixture::schedule("@daily")),
@@ -99,12 +93,8 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
             ["listed", path] => {
                 DataLabels { binds: vec![path.into()], ..<_>::default() }.write(&mut spec.labels)
             }
-            ["prefers", name] => {
-                drop(spec.labels.insert(LABEL_PREFERRED_NODE.into(), node(name).id.to_string()))
-            }
-            ["pin", name] => {
-                drop(spec.labels.insert(LABEL_PINNED_NODE.into(), node(name).id.to_string()))
-            }
+            ["prefers", name] => label::PREFERRED_NODE.set(&mut spec.labels, node(name).id),
+            ["pin", name] => label::PINNED_NODE.set(&mut spec.labels, node(name).id),
             [source, ref rest @ ..] => {
                 context.relative_paths.extend(source.strip_prefix('.').map(|it| format!("/p{it}")));
                 container.mounts.push(mount(name, source, rest));
@@ -123,7 +113,7 @@ fn mount(service: &str, source: &str, rest: &[&str]) -> Mount {
         "own" => {
             fixture::volume(&format!("{service}_{}_{{{{.Task.Slot}}}}", &target[1..]), &[]).kind
         }
-        "any" => fixture::volume(source, &[("skep.shareable", "true")]).kind,
+        "any" => fixture::volume(source, &[(label::SHAREABLE, true)]).kind,
         _ if !source.contains('/') => fixture::volume(source, &[]).kind,
         _ => MountKind::Bind {
             source: source.replace("./", "/p/"),

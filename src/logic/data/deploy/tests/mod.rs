@@ -1,6 +1,7 @@
 //! Labels, claims, pins, refusals and warnings for small stacks on the nodes `here`, `n2` and `n3`.
 
-use skep_model::local_data::{DataLabels, LABEL_PREFERRED_NODE};
+use skep_model::label;
+use skep_model::local_data::DataLabels;
 
 use self::fixture::{Outcome, deploy, node_name};
 
@@ -490,8 +491,9 @@ fn compose_starts_new_services_where_the_user_expects_them() {
         ("a v, b", "claim v n2 a, level 11", "- -"),
     ] {
         let outcome = deploy(&format!("{} compose", file.replace(", ", " compose, ")), facts);
-        let labels = outcome.plan.services.iter().map(|it| it.labels.get(LABEL_PREFERRED_NODE));
-        let nodes = Vec::from_iter(labels.map(|id| id.map_or("-", |id| node_name(id))));
+        let labels = outcome.plan.services.iter().map(|it| label::PREFERRED_NODE.get(&it.labels));
+        let nodes =
+            Vec::from_iter(labels.map(|id| id.map_or("-", |id| node_name(&id.to_string()))));
         assert_eq!(nodes.join(" "), expected, "{file} with {facts}");
         outcome.assert_message("", file);
     }
