@@ -3,7 +3,9 @@
 #   usage: sudo tests/run.sh           what `cargo test` runs, and a few tests with real containers
 #          sudo tests/run.sh --all     the gate: every check that a change must pass
 #          sudo tests/run.sh STAGE…
-# TEST_THREADS is the number of integration tests that run at once. Logs and times go to target/gate/.
+# Prints one line for each stage, and details only for a failure. All output is in target/gate/STAGE.log,
+# and the seconds of each test are in target/gate/test-times.txt.
+# TEST_THREADS is the number of integration tests that run at once.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
@@ -39,12 +41,10 @@ test_binaries() {
     sed -n 's|.*"executable":"\([^"]*/deps/[^"/]*\)".*|\1|p'
 }
 
-# Runs a test executable with the variables that cargo would set. Logs all output and prints
-# everything except the lines of passed tests.
+# Runs a test executable with the variables that cargo would set.
 run_tests() {
   CARGO_MANIFEST_DIR=$top PROPTEST_RNG_SEED=1 PROPTEST_CASES=${PROPTEST_CASES:-48} \
-    "${timed_runner[@]}" "$@" -Z unstable-options --report-time |
-    tee -a "$out/tests.log" | sed -u '/ \.\.\. ok <[0-9.]*s>$/d'
+    "${timed_runner[@]}" "$@" -Z unstable-options --report-time | tee -a "$out/tests.log"
 }
 
 # `cargo fmt` would miss the modules that a macro declares.
@@ -104,7 +104,7 @@ stage_lints() {
   ! grep -q '^{"reason":"compiler-message"' "$out/lints.json" || die "fix the warnings above"
 }
 
-stage_simulation() { gate_cargo test --test sim; }
+stage_simulation() { COUNTERS=1 gate_cargo test --test sim; }
 
 # usage: run_integration_tests THREADS ARGUMENT…
 run_integration_tests() { run_tests "$(<"$out/it.path")" --test-threads "$1" --exact "${@:2}"; }
@@ -151,7 +151,13 @@ install_tools_for() {
   esac
 }
 
-declare -A running=()
+# `running` maps background stages to their process ids.
+declare -A running=() reported=()
+
+report() {
+  reported[$1]=1
+  report_stage "$1"
+}
 
 # usage: start_in_background STAGE NICENESS
 start_in_background() {
@@ -159,9 +165,9 @@ start_in_background() {
   set -m
   (
     renice -n "$2" -p "$BASHPID" >/dev/null
-    run_stage "$1"
+    run_stage_quietly "$1"
     none_failed "$1"
-  ) </dev/null >"$out/$1.log" 2>&1 &
+  ) </dev/null &
   running[$1]=$!
   set +m
 }
@@ -172,18 +178,18 @@ wait_for_background() {
   for name; do
     wait "${running[$name]}" || status=1
     unset "running[$name]"
-    cat "$out/$name.log"
+    report "$name"
   done
   return "$status"
 }
 
 finish() {
-  local pid
+  local pid name
   for pid in "${running[@]}"; do kill -- "-$pid" 2>/dev/null || :; done
   wait_for_background "${!running[@]}" || :
   sed -n 's/^test \([^ ]*\) .*<\([0-9.]*\)s>$/\2 \1/p' "$out/tests.log" | sort -rn >"$out/test-times.txt"
-  say $'\n'"seconds per test: $out/test-times.txt"
-  print_summary "${stages[@]}"
+  for name in "${stages[@]}"; do [ -n "${reported[$name]:-}" ] || report "$name"; done
+  print_total "${stages[@]}"
   [ ${#left_out[@]} = 0 ] || say "'sudo tests/run.sh --all' also runs: ${left_out[*]}"
   give_back
 }
@@ -234,12 +240,12 @@ for name in "${stages[@]}"; do install_tools_for "$name"; done
 
 for name in "${stages[@]}"; do
   if [ "$name" = build ]; then
-    say "building skep and its tests"
     wait_for_background build
   elif contains "$name" "${background[@]}"; then
     start_in_background "$name" 19
   else
-    run_stage "$name"
+    run_stage_quietly "$name"
+    report "$name"
     none_failed "$name"
   fi
 done

@@ -80,6 +80,63 @@ test_stages_continue_and_resume() {
   expect_run '' bad,fixed,good,absent,
 }
 
+stage_noisy() { seq 5000 && say "a message on standard error"; }
+stage_short_failure() { die "the file has changed"; }
+stage_long_failure() {
+  printf 'test passing_%d ... ok <0.010s>\n' {1..500}
+  echo 'test store::broken ... FAILED <0.020s>'
+  seq 5000
+  echo "thread 'store::broken' (7) panicked at src/store.rs:1:1:"
+  printf 'the index went back %05000d\n' 0
+  seq 5000
+  echo 'the last words'
+  return 101
+}
+stage_many_failures() { printf 'test a ... FAILED\nthread %d panicked at a.rs:1:1:\n' {1..5000} && return 101; }
+
+# Sets `output` to what tests/run.sh would print for a stage.
+run_and_report() {
+  stage_results=$work/quiet-results
+  {
+    run_stage_quietly "$1"
+    report_stage "$1"
+  } >"$work/output" 2>&1
+  output=$(<"$work/output")
+}
+
+# usage: expect_line DESCRIPTION PATTERN TEXT
+expect_line() { grep -qE "$2" <<<"$3" || die "$1: no line matches '$2' in: $3"; }
+
+test_a_stage_without_a_failure_prints_one_line() {
+  local output
+  run_and_report noisy
+  expect "the lines of a passing stage" 1 "$(wc -l <<<"$output")"
+  expect_line "the outcome" '^noisy +passed ' "$output"
+  expect "the logged lines" 5001 "$(grep -cE '^[0-9]+$|^a message' "$work/noisy.log")"
+
+  run_and_report absent
+  expect "the lines of a stage that cannot run" 1 "$(wc -l <<<"$output")"
+  expect_line "the reason" '^absent +NOT RUN .* a tool is missing$' "$output"
+}
+
+test_a_failing_stage_prints_bounded_details() {
+  local output
+  run_and_report short_failure
+  expect_line "the error" '^error: the file has changed$' "$output"
+
+  run_and_report long_failure
+  expect_line "the outcome" '^long_failure +FAILED ' "$output"
+  expect_line "the failed test" '^test store::broken \.\.\. FAILED' "$output"
+  expect_line "the panic's location" 'panicked at src/store.rs' "$output"
+  expect_line "the panic's message" '^the index went back' "$output"
+  expect_line "the end of the log" '^the last words$' "$output"
+  expect_line "the path of the log" "^full log: $work/long_failure.log$" "$output"
+  expect "the longest line" 400 "$(wc -L <<<"$output")"
+
+  run_and_report many_failures
+  [ "$(wc -l <<<"$output")" -le 250 ] || die "the details of a failure exceed 250 lines"
+}
+
 for name in $(compgen -A function test_); do
   "$name"
   say "ok: $name"

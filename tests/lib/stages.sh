@@ -37,6 +37,43 @@ run_stage() {
   result_of "$1" >&2
 }
 
+stage_log() { printf '%s/%s.log' "${stage_results%/*}" "$1"; }
+
+# Like run_stage, but all output goes to the stage's log. report_stage prints the outcome.
+run_stage_quietly() { (run_stage "$1") >>"$(stage_log "$1")" 2>&1; }
+
+# Prints the parts of a log that explain a failure: at most 250 lines of 400 bytes.
+failure_excerpt() {
+  local output
+  output=$(grep -avE '^$|^test .* \.\.\. ok( <[0-9.]+s>)?$' "$1" | cut -b 1-400) || :
+  if [ "$(wc -l <<<"$output")" -le 100 ]; then
+    printf '%s\n' "$output"
+    return
+  fi
+  echo "-- failures"
+  grep -aE -m 50 'FAILED|^repeat with: ' <<<"$output" || :
+  echo "-- panics and errors"
+  grep -aE -A 10 'panicked at|seed [0-9]+ FAILED|^(error|warning)[:[]' <<<"$output" | sed -n 1,160p || :
+  echo "-- end of the log"
+  tail -n 30 <<<"$output"
+}
+
+# Prints one line with the outcome of run_stage_quietly. For a failure, it adds an excerpt of the log.
+report_stage() {
+  local log reason
+  log=$(stage_log "$1")
+  reason=$(grep -as -m 1 '^not run: ' "$log") || :
+  case $(outcome_of "$1") in
+    passed) say "$(result_of "$1")" ;;
+    'NOT RUN') say "$(result_of "$1")${reason:+  ${reason#not run: }}" ;;
+    FAILED)
+      say "$(result_of "$1")"
+      failure_excerpt "$log" >&2
+      say "full log: $log"
+      ;;
+  esac
+}
+
 # Runs stages, also after a failure, and logs each to a dated file beside the results. If $resume is
 # set, it leaves out those that passed last time.
 run_stages() {
@@ -51,13 +88,19 @@ run_stages() {
   done
 }
 
-# Prints the outcome of each named stage.
-print_summary() {
+# Prints how many of the named stages have passed.
+print_total() {
   local name passed=0
-  say $'\nstages:'
   for name; do
-    say "  $(result_of "$name")"
     [ "$(outcome_of "$name")" != passed ] || passed=$((passed + 1))
   done
   say "$passed of $# stages passed in $(minutes "$SECONDS")"
+}
+
+# Prints the outcome of each named stage, and the total.
+print_summary() {
+  local name
+  say $'\nstages:'
+  for name; do say "  $(result_of "$name")"; done
+  print_total "$@"
 }
