@@ -8,5 +8,6 @@ pub mod load;
 pub mod node;
 pub mod print;
 pub mod project;
+mod references;
 pub mod stack;
 pub mod translate;

@@ -4,7 +4,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::session::Session;
 use crate::node::{Node, Value};
-use crate::project::{SECTIONS, references};
+use crate::references::{Reference, SECTIONS, Section, references};
 
 /// Service keys, and the keys under `deploy` that set the same thing.
 const SYNONYMS: [(&str, &[&str]); 5] = [
@@ -36,12 +36,12 @@ pub(super) fn check(
             check_content_source(section, name, definition, session);
         }
     }
-    for (section, noun) in SECTIONS {
+    for Section { key: section, noun } in SECTIONS {
         let used = check_references(root, (section, noun), skipped, session);
         let reserved: BTreeSet<&str> = inactive
             .values()
             .flat_map(|service| references(service, section))
-            .map(|it| it.0)
+            .map(|reference| reference.name)
             .collect();
         let Some(definitions) = root.get_mut(section).and_then(Node::map_mut) else { continue };
         for (name, definition) in definitions.extract_if(.., |name, _| !used.contains(name)) {
@@ -66,7 +66,7 @@ fn check_references(
     let defined: BTreeSet<&str> = root.entries_at(section).map(|(name, _)| name).collect();
     let mut used = BTreeSet::new();
     for (service_name, service) in root.entries_at("services") {
-        for (name, node) in references(service, section) {
+        for Reference { name, node } in references(service, section) {
             used.insert(name.to_owned());
             if defined.contains(name) || skipped.contains(service_name) {
                 continue;

@@ -8,7 +8,8 @@ use skep_base::collections::BTreeSet;
 
 use super::Options;
 use crate::node::Node;
-use crate::project::{SECTIONS, closure, references};
+use crate::project::closure;
+use crate::references::{SECTIONS, Section, references};
 use crate::stack::CONTAINER_PREFIX;
 
 /// What a command needs of the services that it selects.
@@ -79,9 +80,9 @@ fn dependencies(root: &Node, key: &str) -> Vec<String> {
 
 /// Removes the networks, volumes, secrets and configs that no service uses.
 pub fn remove_unused(root: &mut Node) {
-    for (section, _) in SECTIONS {
+    for Section { key: section, .. } in SECTIONS {
         let used = root.entries_at("services").flat_map(|it| references(it.1, section));
-        let used: BTreeSet<String> = used.map(|it| it.0.to_owned()).collect();
+        let used: BTreeSet<String> = used.map(|reference| reference.name.to_owned()).collect();
         root.visit_mut(&[section], &mut |it| retain(it, &|key| used.contains(key)));
         if root.entries_at(section).next().is_none() {
             root.remove(section);
