@@ -46,6 +46,7 @@ const CLI_LAYERS: &[&str] = &[
     "error",
     "message",
     "live_view",
+    "poll",
     "text",
     "defaults",
 ];

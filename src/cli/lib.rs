@@ -35,6 +35,7 @@ mod message;
 mod node_warnings;
 pub mod output;
 pub mod parse;
+mod poll;
 mod tasks;
 mod text;
 mod update_lock;

@@ -20,6 +20,7 @@ use crate::defaults::DEFAULT_HOST;
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, StartOptions};
 use crate::parse::value;
+use crate::poll::Poller;
 
 /// Delay between attempts of `join --retry`.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -281,17 +282,17 @@ pub(crate) fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
         return Ok(());
     }
     let mut announced = args.quiet;
-    loop {
+    Poller::every(ROTATION_POLL_INTERVAL).until_some(|| {
         let swarm: SwarmJson = ctx.client.get("/swarm")?;
         if !swarm.root_rotation_in_progress {
-            return show_root(&swarm, ctx);
+            return show_root(&swarm, ctx).map(Some);
         }
         if !std::mem::replace(&mut announced, true) {
             ctx.print_line("Waiting until every node has a certificate of the new root.")?;
             ctx.flush()?;
         }
-        std::thread::sleep(ROTATION_POLL_INTERVAL);
-    }
+        Ok(None)
+    })
 }
 
 fn show_root(swarm: &SwarmJson, ctx: &mut Context) -> Result<(), CliError> {

@@ -1,7 +1,7 @@
 //! `takeover`: forces a new cluster or restores a backup, promotes the standbys of the lost nodes,
 //! and waits for the services. Each run asks the daemon what is left, so it is safe to repeat.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use skep_base::escape;
@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::output::age;
 use crate::output::architecture::{self, Machine};
+use crate::poll::Poller;
 use crate::{json, tasks};
 
 /// How long the command waits for tasks to start. The leader continues afterwards.
@@ -158,14 +159,15 @@ fn become_leader(plan: &TakeoverPlan, snapshot: &[u8], ctx: &mut Context) -> Res
 
 /// Returns the errors of the services that should have started, but have not.
 fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<String>, CliError> {
-    let (start, mut services) = (Instant::now(), ctx.client.get::<Vec<Service>>("/services")?);
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(START_TIMEOUT);
+    let mut services: Vec<Service> = ctx.client.get("/services")?;
     services.retain(|service| {
         service.spec.mode.replicated.is_some()
             && !service.is_held()
             && plan.stranded.iter().all(|data| !data.services.contains(&service.spec.name))
     });
     ctx.flush()?;
-    loop {
+    poller.until_some(|| {
         let tasks = tasks::fetch(&ctx.client, &<_>::default())?;
         let has_survived = |node: &str| plan.lost.iter().all(|it| it.id != node);
         let waiting = Vec::from_iter(services.iter().filter_map(|service| {
@@ -174,11 +176,8 @@ fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Strin
             let name = &service.spec.name;
             Some(format!("service {name} has not started: {cause}: see 'skep service ps {name}'"))
         }));
-        if waiting.is_empty() || start.elapsed() > START_TIMEOUT {
-            return Ok(waiting);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Ok((waiting.is_empty() || poller.is_expired()).then_some(waiting))
+    })
 }
 
 /// Gives this node's copies of loaded images their tags, which only the lost node had.

@@ -12,7 +12,7 @@ pub(super) mod report;
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal, Read, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::encoding::wire::{self, SNAPSHOT_BYTES_MAX};
 use skep_base::units::human_size;
@@ -30,6 +30,7 @@ use crate::hooks::Hooks;
 use crate::json;
 use crate::output::age;
 use crate::output::atomic_file::AtomicFile;
+use crate::poll::Poller;
 
 /// How long `restore` waits for the workers before it lists the missing ones.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -227,12 +228,10 @@ fn in_file(path: &str, error: FormatError) -> CliError {
 
 /// Prints the status once the manager no longer waits for workers, or after `timeout`.
 fn print_status(ctx: &mut Context, timeout: Duration) -> Result<(), CliError> {
-    let start = Instant::now();
-    loop {
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(timeout);
+    let status = poller.until_some::<_, CliError>(|| {
         let status: RestoreStatus = ctx.client.get("/skep/restore")?;
-        if status.settled || start.elapsed() >= timeout {
-            return ctx.print_line(&report::paragraphs(&status).join("\n\n"));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Ok((status.settled || poller.is_expired()).then_some(status))
+    })?;
+    ctx.print_line(&report::paragraphs(&status).join("\n\n"))
 }

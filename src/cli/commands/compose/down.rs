@@ -1,6 +1,6 @@
 //! `compose down`.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::collections::BTreeSet;
 use skep_compose::project::is_enabled;
@@ -19,6 +19,7 @@ use crate::deploy::removal::list_removals;
 use crate::deploy::spec::{image_of, key_of, stack_of};
 use crate::deploy::wait::wait_until_stopped;
 use crate::error::{CliError, ignore_not_found, plain};
+use crate::poll::Poller;
 
 /// How long the node may take to delete the removed containers of an image.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -162,13 +163,9 @@ fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliE
 
 /// As in Compose, an image that is still in use is no error for the command.
 fn remove_image(node: &Client, name: &str) -> Result<(), CliError> {
-    let start = Instant::now();
-    loop {
-        match node.delete(&format!("/images/{}", encode(name))) {
-            Err(CliError::Daemon { status: 409, .. }) if start.elapsed() < CLEANUP_TIMEOUT => {
-                std::thread::sleep(POLL_INTERVAL)
-            }
-            result => return result.map(drop),
-        }
-    }
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(CLEANUP_TIMEOUT);
+    poller.until_some(|| match node.delete(&format!("/images/{}", encode(name))) {
+        Err(CliError::Daemon { status: 409, .. }) if !poller.is_expired() => Ok(None),
+        result => result.map(|_response| Some(())),
+    })
 }

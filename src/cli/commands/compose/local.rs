@@ -16,6 +16,7 @@ use crate::deploy::cluster;
 use crate::deploy::deployed::{Deployed, is_of_service, name_of};
 use crate::deploy::spec::{dependencies, key_of};
 use crate::error::{CliError, plain};
+use crate::poll::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -144,23 +145,19 @@ fn wait_until_healthy(
     deadline: Option<Instant>,
     ctx: &Context,
 ) -> Result<(), CliError> {
-    loop {
+    let poller = Poller::every(POLL_INTERVAL).with_deadline(deadline);
+    poller.until_some(|| {
         let mut tasks = cluster::tasks(&ctx.client, &project.name)?;
         tasks.retain(|it| it.service_id == service.id && it.should_run() && !it.has_ended());
         let cause = match tasks.iter().map(|it| it.verdict).find(|it| *it != Verdict::Running) {
-            None if !tasks.is_empty() => return Ok(()),
-            Some(Verdict::Waiting | Verdict::Starting)
-                if deadline.is_none_or(|it| Instant::now() < it) =>
-            {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            }
+            None if !tasks.is_empty() => return Ok(Some(())),
+            Some(Verdict::Waiting | Verdict::Starting) if !poller.is_expired() => return Ok(None),
             Some(_) => "is not healthy",
             None => "has exited",
         };
-        return Err(plain(format!(
+        Err(plain(format!(
             "service {0} {cause}: see 'skep compose logs {0}'",
             key_of(&service.spec)
-        )));
-    }
+        )))
+    })
 }

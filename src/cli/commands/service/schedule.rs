@@ -13,6 +13,7 @@ use crate::client::retry_on_conflict;
 use crate::client::services::send;
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::poll::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -50,7 +51,7 @@ fn refusal(service: &Service) -> Option<&'static str> {
 fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
     let mut printed = Vec::new();
     ctx.flush()?;
-    loop {
+    Poller::every(POLL_INTERVAL).until_some(|| {
         let service = find(&ctx.client, id)?;
         let run = service.job_status.as_ref().map(|it| &it.job_iteration);
         let tasks: Vec<Task> =
@@ -62,14 +63,11 @@ fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
             }
         }
         match service.runs() {
-            Some(runs) if runs.running => std::thread::sleep(POLL_INTERVAL),
-            Some(runs) if !runs.failed => return Ok(()),
+            Some(runs) if runs.running => Ok(None),
+            Some(runs) if !runs.failed => Ok(Some(())),
             _ => {
-                return Err(plain(format!(
-                    "the run failed: see 'skep service logs {}'",
-                    service.spec.name
-                )));
+                Err(plain(format!("the run failed: see 'skep service logs {}'", service.spec.name)))
             }
         }
-    }
+    })
 }

@@ -33,6 +33,7 @@ use crate::output::standby::{
     duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
     warn_if_worker,
 };
+use crate::poll::Poller;
 use crate::text::capitalize;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -307,7 +308,7 @@ fn watch(
     ctx: &mut Context,
 ) -> Result<Option<Standby>, CliError> {
     let (mut responded, mut printed) = (Instant::now(), String::new());
-    loop {
+    Poller::every(POLL_INTERVAL).until_some(|| {
         match fetch(&ctx.client).map(|all| all.into_iter().find(|it| it.id == standby.id)) {
             Ok(Some(current)) if !is_done(&current) => {
                 responded = Instant::now();
@@ -324,7 +325,7 @@ fn watch(
                     printed = current.problem;
                 }
             }
-            Ok(last) => return Ok(last),
+            Ok(last) => return Ok(Some(last)),
             Err(_) if responded.elapsed() < OUTAGE_MAX => {}
             Err(error) => {
                 return Err(plain(format!(
@@ -333,8 +334,8 @@ fn watch(
                 )));
             }
         }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Ok(None)
+    })
 }
 
 fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliError> {

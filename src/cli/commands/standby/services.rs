@@ -3,7 +3,7 @@
 //! The wait lasts up to 30 s, and does not include health checks. It fails if a task has an error
 //! or a service is held, and warns of other delays.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::escape;
 use skep_model::engine::restore::RestoreStatus;
@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::client::query::Filters;
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::poll::Poller;
 use crate::tasks;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,7 +28,7 @@ pub(super) fn wait_for_start(
     node: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    let start = Instant::now();
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(START_TIMEOUT);
     let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
     let data = volumes.into_iter().chain(binds).filter(|it| it.claimed && standby.covers(&it.name));
     let mut services = Vec::from_iter(data.flat_map(|it| it.services));
@@ -40,18 +41,17 @@ pub(super) fn wait_for_start(
                 "service {service} is held since the swarm was restored: deploy or update it to start it"
             )));
         }
-        while let Some(error) = obstacle(&ctx.client, &current, node)? {
-            if start.elapsed() < START_TIMEOUT {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            }
+        let last_obstacle = poller.until_some::<_, CliError>(|| {
+            let obstacle = obstacle(&ctx.client, &current, node)?;
+            Ok((obstacle.is_none() || poller.is_expired()).then_some(obstacle))
+        })?;
+        if let Some(error) = last_obstacle {
             let text = format!("service {service} has not started");
             let hint = format!("see 'skep service ps {service}'");
             if !error.is_empty() {
                 return Err(plain(format!("{text}: {}: {hint}", escape::single_line(&error))));
             }
             ctx.print_error(&format!("WARNING: {text} yet: {hint}"))?;
-            break;
         }
     }
     // A service of the backup may not even have a task to wait for.

@@ -3,7 +3,7 @@
 //! The command stores no state. Each node completes or rolls back its own installation, also
 //! without this command, and the next run leaves out the nodes that have the release.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::collections::BTreeSet;
 use skep_model::engine::node::Node;
@@ -19,6 +19,7 @@ use crate::client::{Client, Payload, encode};
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::node_warnings::labels;
+use crate::poll::Poller;
 
 /// How long the command waits for one node's installation and its rollback.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);
@@ -223,17 +224,19 @@ fn install(release: &Release, Target { client, file, .. }: &Target) -> Result<()
 }
 
 fn wait_until_idle(client: &Client) -> Result<NodeUpgrade, String> {
-    let deadline = Instant::now() + INSTALL_TIMEOUT;
-    while Instant::now() < deadline {
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(INSTALL_TIMEOUT);
+    poller.until_some(|| {
+        if poller.is_expired() {
+            return Err(format!(
+                "its upgrade is still running after {} s",
+                INSTALL_TIMEOUT.as_secs()
+            ));
+        }
         let state = wait_until(client, RESTART_TIMEOUT, |_| true).map_err(|reason| {
             format!("its result is unknown, because it did not respond {reason}")
         })?;
-        if !state.is_busy {
-            return Ok(state);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Err(format!("its upgrade is still running after {} s", INSTALL_TIMEOUT.as_secs()))
+        Ok((!state.is_busy).then_some(state))
+    })
 }
 
 fn reason(error: CliError) -> String {

@@ -4,7 +4,7 @@ mod cluster;
 mod release;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_model::engine::swarm::{Swarm, UnlockKey};
 use skep_model::engine::system::Info;
@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, UpgradeOptions};
 use crate::input::prompt;
+use crate::poll::Poller;
 
 /// How long a daemon may take to report its state.
 const STATUS_TIMEOUT_SECS: u64 = 10;
@@ -86,15 +87,13 @@ fn wait_until(
     timeout: Duration,
     is_done: fn(&NodeUpgrade) -> bool,
 ) -> Result<NodeUpgrade, String> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match client.get_within(PATH, STATUS_TIMEOUT_SECS) {
-            Ok(state) if is_done(&state) => return Ok(state),
-            _ if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
-            Ok(_) => return Err(format!("within {} s", timeout.as_secs())),
-            Err(error) => return Err(format!("within {} s: {error}", timeout.as_secs())),
-        }
-    }
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(timeout);
+    poller.until_some(|| match client.get_within(PATH, STATUS_TIMEOUT_SECS) {
+        Ok(state) if is_done(&state) => Ok(Some(state)),
+        _ if !poller.is_expired() => Ok(None),
+        Ok(_) => Err(format!("within {} s", timeout.as_secs())),
+        Err(error) => Err(format!("within {} s: {error}", timeout.as_secs())),
+    })
 }
 
 /// Ends the rollback window of the cluster.

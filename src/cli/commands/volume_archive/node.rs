@@ -1,7 +1,8 @@
 //! Chooses the node on which a volume is exported or imported.
 
+use std::convert::Infallible;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_model::engine::node::Node;
 use skep_model::engine::state::CopyNodeState;
@@ -13,6 +14,7 @@ use skep_model::volume::argument;
 
 use crate::client::{Client, encode};
 use crate::error::{CliError, error_line, plain};
+use crate::poll::Poller;
 
 /// How long an import waits for the leader to list a new volume. It then prints a warning.
 const REPORT_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -157,17 +159,12 @@ pub(in crate::commands) fn wait_until_listed(
     volume: &str,
 ) -> bool {
     let is_copy = |it: &ClusterVolume| it.name == volume && it.node_id == node_id;
-    let started = Instant::now();
-    while started.elapsed() < REPORT_WAIT_MAX {
-        if manager
-            .get::<ClusterVolumeList>("/skep/volumes")
-            .is_ok_and(|it| it.volumes.iter().any(is_copy))
-        {
-            return true;
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    false
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(REPORT_WAIT_MAX);
+    let Ok(is_listed) = poller.until_true::<Infallible>(|| {
+        let list = manager.get::<ClusterVolumeList>("/skep/volumes");
+        Ok(list.is_ok_and(|list| list.volumes.iter().any(is_copy)))
+    });
+    is_listed
 }
 
 fn node_names(copies: &[ClusterVolume]) -> String {

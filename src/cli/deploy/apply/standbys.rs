@@ -27,6 +27,7 @@ use crate::output::standby::{
     explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
     warn_if_worker,
 };
+use crate::poll::Poller;
 
 /// How long a deploy waits for the scheduler to claim the data.
 const CLAIM_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -203,14 +204,12 @@ fn await_claim(
     start: Instant,
     ctx: &Context,
 ) -> Result<Option<ClusterVolume>, CliError> {
-    loop {
+    let poller = Poller::every(POLL_INTERVAL).with_deadline(Some(start + CLAIM_WAIT_MAX));
+    poller.until_some(|| {
         let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
         let claimed = volumes.into_iter().chain(binds).find(|it| it.name == name && it.claimed);
-        if claimed.is_some() || start.elapsed() > CLAIM_WAIT_MAX {
-            return Ok(claimed);
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        Ok((claimed.is_some() || poller.is_expired()).then_some(claimed))
+    })
 }
 
 fn after_deploy(error: impl std::fmt::Display) -> CliError {

@@ -6,7 +6,7 @@
 //! With `-p` alone, the command refuses if it cannot read the file in the working directory,
 //! because that file may declare a volume as external.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
@@ -19,6 +19,7 @@ use crate::deploy::cluster::Cluster;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::{SLOT, is_unnamed, mounts, stack_of};
 use crate::error::{CliError, plain};
+use crate::poll::Poller;
 
 /// How long to wait for a node to delete the stopped containers, and then to report the removals.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -216,16 +217,12 @@ fn release_lost(
 }
 
 fn delete(client: &Client, name: &str) -> Result<(), CliError> {
-    let start = Instant::now();
-    loop {
-        match client.delete(&format!("/volumes/{}", encode(name))) {
-            Err(CliError::Daemon { status: 409, .. }) if start.elapsed() < TIMEOUT => {
-                std::thread::sleep(POLL_INTERVAL)
-            }
-            Err(error) if !error.is_not_found() => return Err(error),
-            Ok(_) | Err(_) => return Ok(()),
-        }
-    }
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(TIMEOUT);
+    poller.until_some(|| match client.delete(&format!("/volumes/{}", encode(name))) {
+        Err(CliError::Daemon { status: 409, .. }) if !poller.is_expired() => Ok(None),
+        Err(error) if !error.is_not_found() => Err(error),
+        Ok(_) | Err(_) => Ok(Some(())),
+    })
 }
 
 /// A new claim keeps the bind on its node, but lets the node create it if the user deletes it.
@@ -245,11 +242,10 @@ fn renew_claim(
 /// follows does not plan with them.
 fn wait_for_reports(client: &Client, deleted: &[(String, &String)]) -> Result<(), CliError> {
     let is_deleted = |it: &ClusterVolume| deleted.contains(&(it.name.clone(), &it.node_id));
-    let start = Instant::now();
-    while start.elapsed() < TIMEOUT
-        && client.get::<ClusterVolumeList>("/skep/volumes")?.volumes.iter().any(is_deleted)
-    {
-        std::thread::sleep(POLL_INTERVAL);
-    }
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(TIMEOUT);
+    poller.until_true::<CliError>(|| {
+        let list: ClusterVolumeList = client.get("/skep/volumes")?;
+        Ok(!list.volumes.iter().any(is_deleted))
+    })?;
     Ok(())
 }

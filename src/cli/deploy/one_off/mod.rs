@@ -23,6 +23,7 @@ use crate::attach::{self, Hangup, signals};
 use crate::client::container_path;
 use crate::context::{Context, Destination};
 use crate::error::{CliError, ignore_not_found, plain, report};
+use crate::poll::Poller;
 use crate::tasks::{LOCAL_PATH, describe};
 
 /// The interval of the checks for a start is a tenth of the time waited, within these limits.
@@ -220,15 +221,13 @@ pub(crate) fn remove(ctx: &Context, service: &Service) -> Result<(), CliError> {
     ignore_not_found(client.delete(&format!("/services/{}", service.id)))?;
     wait_until_stopped(&mut ctx.redirected(Destination::Nowhere), project, |id| id == service.id)?;
     Removal::of_service(service).release_binds(client)?;
-    let (is_own, start) = (|task: &Task| task.service_id == service.id, Instant::now());
+    let is_own = |task: &Task| task.service_id == service.id;
+    let poller = Poller::every(POLL_INTERVAL_MIN).with_timeout(CLEANUP_TIMEOUT);
     for node in tasks.iter().filter(|it| is_own(it)).map(|it| client.on_node(&it.node_id)) {
-        while start.elapsed() < CLEANUP_TIMEOUT
-            && node
-                .get_within::<LocalTasks>(LOCAL_PATH, 2)
-                .is_ok_and(|it| it.tasks.iter().any(is_own))
-        {
-            std::thread::sleep(POLL_INTERVAL_MIN);
-        }
+        poller.until_true::<CliError>(|| {
+            let local = node.get_within::<LocalTasks>(LOCAL_PATH, 2);
+            Ok(!local.is_ok_and(|local| local.tasks.iter().any(is_own)))
+        })?;
     }
     Ok(())
 }

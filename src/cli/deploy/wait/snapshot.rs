@@ -1,6 +1,6 @@
 //! The state of a stack's services and tasks at one time.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::node::Node;
@@ -15,6 +15,7 @@ use crate::client::Client;
 use crate::client::query::Filters;
 use crate::deploy::cluster;
 use crate::error::CliError;
+use crate::poll::Poller;
 use crate::tasks::{self, ObservedTask, by_slot};
 
 /// A service with a longer restart delay than this default runs periodically, so it may exit.
@@ -61,14 +62,11 @@ impl Snapshot {
     /// Waits until the managers know which programs have ended on their nodes. After a boot, they
     /// have the states from before it until a node's first report is in the log.
     pub(crate) fn fetch_confirmed(client: &Client, stack: &str) -> Result<Self, CliError> {
-        let start = Instant::now();
-        loop {
+        let poller = Poller::every(POLL_INTERVAL).with_timeout(REPORT_TIMEOUT);
+        poller.until_some(|| {
             let snapshot = Self::fetch(client, stack)?;
-            if start.elapsed() >= REPORT_TIMEOUT || !snapshot.is_stale(client) {
-                return Ok(snapshot);
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
+            Ok((poller.is_expired() || !snapshot.is_stale(client)).then_some(snapshot))
+        })
     }
 
     fn is_stale(&self, client: &Client) -> bool {
