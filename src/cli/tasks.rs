@@ -19,8 +19,9 @@ use crate::output::cause;
 /// The route that lists the tasks of the daemon's own node.
 pub(crate) const LOCAL_PATH: &str = "/skep/tasks";
 
-/// A task with its verdict. Its state is `pending` if the reported one hides that it does not run.
-/// It is `shutdown` after a stop on its node. The error of a lost task names its node.
+/// A task with its verdict. `status.state` is the state that the manager has reported, which can
+/// mislead: decisions use the verdict, and output uses [`Self::display_state`]. The error of a lost
+/// task names its node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ObservedTask {
     task: Task,
@@ -45,16 +46,50 @@ impl ObservedTask {
         if let Some(node) = down.filter(|_| verdict == Verdict::Lost) {
             task.status.err = format!("node {} is down", node.description.hostname);
         }
-        let is_stale = task.status.state == TaskState::Running && !verdict.is_up();
-        if verdict == Verdict::Stopped && !task.has_ended() {
-            task.status.state = TaskState::Shutdown;
-        } else if is_stale
-            || verdict == Verdict::Lost
-            || (!task.has_ended() && task.status.awaits_data())
-        {
-            task.status.state = TaskState::Pending;
-        }
         Self { task, verdict, is_node_down: down.is_some(), is_node_absent: down.is_some() }
+    }
+
+    /// Unlike [`Task::has_ended`], this includes a task that a user has stopped on its node.
+    pub(crate) const fn has_ended(&self) -> bool {
+        matches!(self.verdict, Verdict::Completed | Verdict::Stopped | Verdict::Failed)
+    }
+
+    /// Unlike [`Task::exit_code`], this includes status 0 after a stop on the task's node.
+    pub(crate) fn exit_code(&self) -> Option<u8> {
+        if self.is_stopped_locally() {
+            return u8::try_from(self.status.container_status.as_ref()?.exit_code).ok();
+        }
+        self.task.exit_code()
+    }
+
+    /// Whether the task lacks a node or its data, or cannot resume after a reboot. An error during
+    /// its preparation, such as a failed pull, does not count.
+    pub(crate) fn is_stalled(&self) -> bool {
+        match self.verdict {
+            Verdict::Lost => true,
+            Verdict::Blocked => {
+                self.status.awaits_data()
+                    || matches!(self.status.state, TaskState::Pending | TaskState::Running)
+            }
+            _ => false,
+        }
+    }
+
+    /// The state to show to the user. It is `pending` if the reported one hides that the task does
+    /// not run, and `shutdown` after a stop on the task's node.
+    pub(crate) fn display_state(&self) -> TaskState {
+        let reported = self.status.state;
+        if self.is_stopped_locally() {
+            TaskState::Shutdown
+        } else if self.is_stalled() || (reported == TaskState::Running && !self.verdict.is_up()) {
+            TaskState::Pending
+        } else {
+            reported
+        }
+    }
+
+    fn is_stopped_locally(&self) -> bool {
+        self.verdict == Verdict::Stopped && !self.task.has_ended()
     }
 }
 
@@ -134,13 +169,22 @@ pub(crate) fn explain(task: &Task) -> String {
 }
 
 /// For example `task web.1 failed: exit status 1`.
-pub(crate) fn describe(task: &Task, service: &Service) -> String {
+pub(crate) fn describe(task: &ObservedTask, service: &Service) -> String {
+    describe_in_state(task, task.display_state(), service)
+}
+
+/// Like [`describe`], for a task without a verdict, such as the result of [`failed_task`].
+pub(crate) fn describe_reported(task: &Task, service: &Service) -> String {
+    describe_in_state(task, task.status.state, service)
+}
+
+fn describe_in_state(task: &Task, state: TaskState, service: &Service) -> String {
     let slot = match task.slot {
         0 if service.spec.mode.is_global() => format!(".{}", task.node_id),
         0 => String::new(),
         slot => format!(".{slot}"),
     };
-    let (name, state) = (&service.spec.name, task.status.state);
+    let name = &service.spec.name;
     let verb = match state {
         TaskState::Failed => "",
         TaskState::Rejected => "was ",
@@ -179,4 +223,27 @@ pub(crate) fn rollback_cause<'a>(service: &Service, tasks: &[&'a Task]) -> Optio
     let has_failed =
         |task: &Task| !task.status.err.is_empty() || task.status.state == TaskState::Complete;
     earlier.filter(|task| task.spec == *replaced && has_failed(task)).max_by_key(created)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_observed_task_keeps_its_reported_state() {
+        let json = r#"{"Status": {"State": "running", "ContainerStatus": {"PID": 0}}}"#;
+        let task: Task = serde_json::from_str(json).unwrap();
+        let rebooted = ObservedTask::new(task.clone(), None);
+        let lost = ObservedTask::new(task.clone(), Some(&Node::default()));
+        let stopped = ObservedTask { verdict: Verdict::Stopped, task, ..ObservedTask::default() };
+        for task in [&rebooted, &lost] {
+            assert_eq!(task.status.state, TaskState::Running);
+            assert_eq!(task.display_state(), TaskState::Pending);
+            assert!(!task.has_ended());
+        }
+        assert!(lost.is_stalled() && !rebooted.is_stalled());
+        assert_eq!(stopped.display_state(), TaskState::Shutdown);
+        assert!(stopped.has_ended());
+        assert_eq!(stopped.exit_code(), Some(0));
+    }
 }

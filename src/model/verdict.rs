@@ -100,6 +100,13 @@ impl engine::task::Task {
         self.desired_state <= TaskState::Complete
     }
 
+    /// Whether the managers may still count its published ports as in use. The verdict does not
+    /// show this: the managers learn only later that a user has stopped the container on its node.
+    #[must_use]
+    pub fn may_hold_ports(&self) -> bool {
+        self.desired_state == TaskState::Running || self.status.state == TaskState::Running
+    }
+
     /// The ID of its container. The task's own ID also names it, until it has started.
     #[must_use]
     pub fn container_id(&self) -> &String {

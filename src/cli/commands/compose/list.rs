@@ -245,8 +245,8 @@ fn status(
             age::ago(&task.status.timestamp, age::now_micros())
         ),
         _ if task.service_id.is_empty() => capitalize(state.as_str()),
-        _ if task.status.err.is_empty() => capitalize(task.status.state.as_str()),
-        _ => format!("{}: {}", capitalize(task.status.state.as_str()), task.status.err),
+        _ if task.status.err.is_empty() => capitalize(task.display_state().as_str()),
+        _ => format!("{}: {}", capitalize(task.display_state().as_str()), task.status.err),
     };
     if service.spec.stopped { text + " (stopped)" } else { text }
 }

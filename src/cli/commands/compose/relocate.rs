@@ -3,7 +3,7 @@
 //! The command is not atomic. It checks all groups first, and skips those that have arrived, so it is
 //! safe to repeat.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use skep_base::api_access::ApiAccess;
 use skep_base::collections::BTreeSet;
@@ -28,9 +28,11 @@ use crate::context::Context;
 use crate::deploy::cluster;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::{key_of, mounts};
+use crate::deploy::wait::new_tasks::{NewTasks, Restart};
 use crate::error::{CliError, plain};
 use crate::output::architecture;
-use crate::tasks::{self, ObservedTask};
+use crate::poll::Poller;
+use crate::tasks::ObservedTask;
 
 /// How long the command waits for the services without data to run on the target.
 const START_WAIT_MAX: Duration = Duration::from_secs(300);
@@ -249,34 +251,45 @@ fn move_followers(
         })?;
         restarted.extend(restarts.then_some(*service));
     }
-    let start = Instant::now();
-    for Service { id, spec, .. } in restarted {
-        ctx.print_error(&format!("Restarting service {} on {}", spec.name, to.name))?;
-        loop {
-            let service: Service = ctx.client.get(&services::path(id))?;
-            let mut tasks = cluster::tasks(&ctx.client, &project.name)?;
-            tasks.retain(|it| {
-                it.service_id == *id
-                    && it.spec.force_update == service.spec.task_template.force_update
-            });
-            let placed = tasks.iter().rfind(|it| !it.node_id.is_empty());
-            let cause = match tasks::start_obstacle(&service, &tasks, &|_| true) {
-                _ if placed.is_some_and(|it| it.node_id != to.id) => {
-                    "the scheduler has chosen another node".to_owned()
-                }
-                None if placed.is_some() => break,
-                Some(error) if !error.is_empty() && tasks.len() > 2 => error,
-                _ if start.elapsed() > START_WAIT_MAX => "it has not started yet".to_owned(),
-                _ => {
-                    std::thread::sleep(POLL_INTERVAL);
-                    continue;
-                }
-            };
-            return Err(plain(format!(
-                "service {0} does not run on {1}: {cause}: see 'skep service ps {0}'",
-                spec.name, to.name
-            )));
-        }
+    let poller = Poller::every(POLL_INTERVAL).with_timeout(START_WAIT_MAX);
+    for service in restarted {
+        ctx.print_error(&format!("Restarting service {} on {}", service.spec.name, to.name))?;
+        wait_for_restart(project, service, to, poller, &ctx.client)?;
     }
     Ok(())
+}
+
+/// Waits until the restarted service runs on the target.
+fn wait_for_restart(
+    project: &Deployed,
+    service: &Service,
+    to: &Target,
+    poller: Poller,
+    client: &Client,
+) -> Result<(), CliError> {
+    let failure = |cause: &str| {
+        plain(format!(
+            "service {0} does not run on {1}: {cause}: see 'skep service ps {0}'",
+            service.spec.name, to.name
+        ))
+    };
+    let mut new_tasks = NewTasks::default();
+    poller.until_some(|| {
+        let current: Service = client.get(&services::path(&service.id))?;
+        let mut tasks = cluster::tasks(client, &project.name)?;
+        tasks.retain(|task| {
+            task.service_id == service.id
+                && task.spec.force_update == current.spec.task_template.force_update
+        });
+        let last_assigned = tasks.iter().rfind(|task| !task.node_id.is_empty());
+        if last_assigned.is_some_and(|task| task.node_id != to.id) {
+            return Err(failure("the scheduler has chosen another node"));
+        }
+        match new_tasks.restart(&current, &tasks) {
+            Restart::Started => Ok(Some(())),
+            Restart::Failed(error) => Err(failure(&error)),
+            Restart::Waiting if poller.is_expired() => Err(failure("it has not started yet")),
+            Restart::Waiting => Ok(None),
+        }
+    })
 }

@@ -108,11 +108,8 @@ pub(super) fn workload(
     up_to_date: &BTreeSet<String>,
 ) -> Value {
     let now = age::now_micros();
-    let is_updated = |rated: &&RatedTask<'_>| {
-        rated.task.status.state == TaskState::Running
-            && rated.verdict != Verdict::Lost
-            && up_to_date.contains(&rated.task.id)
-    };
+    let is_updated =
+        |rated: &&RatedTask<'_>| rated.verdict.is_up() && up_to_date.contains(&rated.task.id);
     let (mut service_summaries, mut task_summaries) = (Vec::new(), Vec::new());
     for owner in services {
         let tasks = health::task::of_service(owner, tasks, nodes, now);

@@ -26,7 +26,7 @@ use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
 use crate::message::command_line;
 use crate::node_warnings;
-use crate::tasks::{ObservedTask, describe, failed_task};
+use crate::tasks::{ObservedTask, describe_reported, failed_task};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -178,7 +178,7 @@ impl<'a> Rollout<'a> {
                 && is_update_failure
                 && let Some(task) = failed_task(&ctx.client, service)
             {
-                failure.push_str(&format!("; {}", describe(&task, service)));
+                failure.push_str(&format!("; {}", describe_reported(&task, service)));
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Follows the tasks of a stack.
 
+pub(crate) mod new_tasks;
 pub(crate) mod paused;
 pub(crate) mod progress;
 pub(crate) mod replicas;
@@ -16,6 +17,7 @@ use skep_model::task::TaskState;
 use super::cluster;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::poll::Poller;
 use crate::tasks::ObservedTask;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,7 +30,7 @@ pub(crate) fn wait_until_stopped(
     is_removed: impl Fn(&str) -> bool,
 ) -> Result<(), CliError> {
     ctx.flush()?;
-    loop {
+    Poller::every(POLL_INTERVAL).until_some(|| {
         let tasks: Vec<Task> = cluster::list(&ctx.client, "/tasks", stack)?;
         let nodes: Vec<Node> = ctx.client.get("/nodes")?;
         let mut started: Vec<Service> = cluster::list(&ctx.client, "/services", stack)?;
@@ -40,23 +42,24 @@ pub(crate) fn wait_until_stopped(
         let live = tasks
             .iter()
             .filter(|task| is_removed(&task.service_id) && !task.has_ended() && !stays(task));
-        let mut busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
-        if busy.clone().all(|node| node.status.state == NodeState::Down) {
-            for Service { spec, .. } in &started {
-                ctx.print_error(&format!(
-                    "WARNING: another command has started service {} meanwhile, so it keeps running",
-                    spec.name
-                ))?;
-            }
-            return busy.try_for_each(|node| {
-                let name = &node.description.hostname;
-                ctx.print_error(&format!(
-                    "WARNING: node {name} is down, and stops its tasks when it reconnects"
-                ))
-            });
+        let busy = nodes.iter().filter(|node| live.clone().any(|it| it.node_id == node.id));
+        if busy.clone().any(|node| node.status.state != NodeState::Down) {
+            return Ok(None);
         }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+        for Service { spec, .. } in &started {
+            ctx.print_error(&format!(
+                "WARNING: another command has started service {} meanwhile, so it keeps running",
+                spec.name
+            ))?;
+        }
+        for node in busy {
+            let name = &node.description.hostname;
+            ctx.print_error(&format!(
+                "WARNING: node {name} is down, and stops its tasks when it reconnects"
+            ))?;
+        }
+        Ok(Some(()))
+    })
 }
 
 /// Whether the service is stopped, or has containers from Compose and all of them have exited.

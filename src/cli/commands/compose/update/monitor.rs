@@ -4,16 +4,13 @@ use std::io::{BufRead as _, BufReader};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_model::dependency::Condition;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::system::Info;
 use skep_model::engine::task::Task;
 use skep_model::image::reference::strip_digest;
-use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
-use skep_model::verdict::Verdict;
 
 use super::change::Change;
 use super::outages::Outages;
@@ -28,19 +25,17 @@ use crate::deploy::cluster;
 use crate::deploy::options::Goal;
 use crate::deploy::spec::image_of;
 use crate::deploy::spec::key_of;
+use crate::deploy::wait::new_tasks::NewTasks;
 use crate::deploy::wait::progress::Progress;
 use crate::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::error::{CliError, error_line, plain, report};
 use crate::images::{NODE_TIMEOUT_SECS, inspect};
 use crate::live_view::{self, Mark};
 use crate::output::log_stream::copy_frames;
+use crate::poll::Poller;
 use crate::tasks::{self, ObservedTask, describe};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// A service fails once this many of its tasks have failed without an exit status. One may have
-/// been lost in a power cut.
-const START_FAILURES_MAX: usize = 3;
 
 /// How long the previous images must work. Their dependents may be down meanwhile.
 const ROLLBACK_PERIOD_SECS: u64 = 5;
@@ -67,21 +62,22 @@ pub(super) fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Ordering::Relaxed)
 }
 
-/// Sleeps between two polls. Fails after a signal.
+/// Sleeps for one poll interval before a batch of services. Fails after a signal.
 pub(super) fn pause() -> Result<(), CliError> {
     std::thread::sleep(POLL_INTERVAL);
+    check_interrupt()
+}
+
+fn check_interrupt() -> Result<(), CliError> {
     if is_interrupted() { Err(plain("the update was interrupted")) } else { Ok(()) }
 }
 
 struct Watched {
     spec: ServiceSpec,
     progress: Progress,
-    /// The service's tasks from before its write.
-    earlier: Vec<ObservedTask>,
+    new_tasks: NewTasks,
     /// The IDs of its running tasks, and since when they are ready.
     ready: Option<(Vec<String>, Instant)>,
-    /// The IDs of its new tasks that have failed. The manager may delete them.
-    failed: BTreeSet<String>,
     has_run_hooks: bool,
 }
 
@@ -124,9 +120,8 @@ impl<'a> Monitor<'a> {
         self.services.push(Watched {
             spec: spec.clone(),
             progress: Progress::new(Goal::Healthy, true, None, &Snapshot::default()),
-            earlier: tasks::fetch(client, &filters)?,
+            new_tasks: NewTasks::after(tasks::fetch(client, &filters)?),
             ready: None,
-            failed: BTreeSet::new(),
             has_run_hooks: false,
         });
         Ok(())
@@ -134,22 +129,28 @@ impl<'a> Monitor<'a> {
 
     /// Waits until all added services work.
     pub(super) fn wait(&mut self, ctx: &mut Context) -> Result<(), CliError> {
-        let start = Instant::now();
-        loop {
-            let is_late = start.elapsed().as_secs() >= self.timeout_secs;
+        let poller =
+            Poller::every(POLL_INTERVAL).with_timeout(Duration::from_secs(self.timeout_secs));
+        let mut is_first_poll = true;
+        poller.until_some(|| {
+            // The first poll runs even after a signal, because the services may already work.
+            if !is_first_poll && !self.is_rollback {
+                check_interrupt()?;
+            }
+            is_first_poll = false;
+            let is_late = poller.is_expired();
             let sent = Instant::now();
             let fetched = Snapshot::fetch(&ctx.client, self.project);
             if let Some(outages) = &mut self.outages {
                 outages.record_poll(fetched.as_ref().ok(), sent.elapsed());
             }
             match fetched {
-                Ok(snapshot) if self.step(&snapshot, is_late, ctx)? => return Ok(()),
+                Ok(snapshot) => Ok(self.step(&snapshot, is_late, ctx)?.then_some(())),
+                Err(error) if is_late => Err(error),
                 // The daemon or the router may be restarting.
-                Err(error) if is_late => return Err(error),
-                Ok(_) | Err(_) => {}
+                Err(_) => Ok(None),
             }
-            pause().or_else(|error| if self.is_rollback { Ok(()) } else { Err(error) })?;
-        }
+        })
     }
 
     fn step(
@@ -169,7 +170,8 @@ impl<'a> Monitor<'a> {
             if watched.progress.satisfies(Condition::Started)
                 && !std::mem::replace(&mut watched.has_run_hooks, true)
             {
-                let result = hooks::run(ctx, &service.spec, Hook::PostStart, &watched.earlier);
+                let result =
+                    hooks::run(ctx, &service.spec, Hook::PostStart, &watched.new_tasks.earlier);
                 failure = failure.or(result.err().map(|error| error.to_string()));
             }
             if is_late && ready_secs.is_none() {
@@ -190,7 +192,7 @@ impl<'a> Monitor<'a> {
 impl Watched {
     fn show(&self, ready_secs: Option<u64>, has_failed: bool, period_secs: u64, is_rollback: bool) {
         let name = key_of(&self.spec);
-        let is_new = self.earlier.last().is_none_or(|task| {
+        let is_new = self.new_tasks.earlier.last().is_none_or(|task| {
             task.spec.container_spec.iter().all(|it| it.image != image_of(&self.spec))
         });
         let done = match (is_rollback, is_new) {
@@ -243,40 +245,7 @@ impl Watched {
         if image_of(&service.spec) != image_of(&self.spec) {
             return Some("it was rolled back, or another client has changed its image".to_owned());
         }
-        let newest = self.earlier.last();
-        let is_server = service.job_status.is_none()
-            && !is_periodic(service)
-            && (self.earlier.iter().any(|it| it.verdict.has_process())
-                || newest.is_some_and(|task| task.verdict == Verdict::Stopped));
-        let is_earlier = |task: &Task| self.earlier.iter().any(|earlier| earlier.id == task.id);
-        for task in snapshot.tasks_of(&service.id) {
-            let has_failed = match task.verdict {
-                _ if is_earlier(task) => false,
-                Verdict::Unhealthy => return Some("its health check fails".to_owned()),
-                Verdict::Completed if is_server => {
-                    return Some("it has exited with status 0".to_owned());
-                }
-                Verdict::Failed => {
-                    self.failed.insert(task.id.clone());
-                    // A paused update may start no further task.
-                    let is_paused = service
-                        .update_status
-                        .iter()
-                        .any(|update| update.state == UpdateState::Paused);
-                    task.exit_code().is_some()
-                        || (is_paused
-                            && snapshot
-                                .tasks_of(&service.id)
-                                .all(|other| is_earlier(other) || other.has_ended()))
-                        || self.failed.len() >= START_FAILURES_MAX
-                }
-                _ => false,
-            };
-            if has_failed {
-                return Some(describe(task, service));
-            }
-        }
-        None
+        self.new_tasks.first_failure(service, snapshot)
     }
 }
 
@@ -284,7 +253,7 @@ impl Watched {
 pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<String> {
     for service in change.needs.iter().filter_map(|name| snapshot.service(name)) {
         for task in snapshot.tasks_of(&service.id).filter(|it| it.should_run() && !it.has_ended()) {
-            if task.status.state == TaskState::Pending && task.verdict != Verdict::Waiting {
+            if task.is_stalled() {
                 return Some(describe(task, service));
             }
             // The leader may not have noticed yet.

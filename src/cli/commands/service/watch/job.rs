@@ -36,7 +36,7 @@ impl Watch {
                 };
                 let mut line = task_line(name, Some(task), snapshot);
                 if task.verdict == Verdict::Completed {
-                    (line.text, line.state) = (task.status.state.to_string(), Some(STEPS - 1));
+                    (line.text, line.state) = (task.display_state().to_string(), Some(STEPS - 1));
                 }
                 self.task_lines.push(line);
             }

@@ -14,7 +14,7 @@ use skep_model::verdict::Verdict;
 
 use self::task_errors::TaskErrors;
 use crate::output::{cause, task_pull};
-use crate::tasks::{ObservedTask, by_slot, describe};
+use crate::tasks::{ObservedTask, by_slot, describe, describe_reported};
 use crate::text::{ellipsis, short_id};
 
 /// Per-task lines are shown only for services with at most this many tasks.
@@ -188,8 +188,9 @@ impl Watch {
     fn report_rollback(&mut self, message: &str, snapshot: &ServiceSnapshot) {
         if self.rollback.is_none() && !message.is_empty() {
             self.rollback = Some(format!("rollback: {message}"));
-            self.outcome_messages
-                .extend(snapshot.failed.iter().map(|task| describe(task, &snapshot.service)));
+            self.outcome_messages.extend(
+                snapshot.failed.iter().map(|task| describe_reported(task, &snapshot.service)),
+            );
         }
     }
 
@@ -200,8 +201,10 @@ impl Watch {
         snapshot: &ServiceSnapshot,
     ) -> WaitOutcome {
         let mut with_error = snapshot.tasks.iter().filter(|task| has_error(task));
-        let failed = snapshot.failed.as_ref().or(with_error.next_back().map(|task| &**task));
-        let failure = failed.map(|task| describe(task, &snapshot.service));
+        let failure = match &snapshot.failed {
+            Some(task) => Some(describe_reported(task, &snapshot.service)),
+            None => with_error.next_back().map(|task| describe(task, &snapshot.service)),
+        };
         self.errors.retain(|error| Some(error) != failure.as_ref());
         let summary = format!("service {operation} paused: {message}");
         WaitOutcome::Failed(
@@ -333,7 +336,7 @@ fn exited_replicas(snapshot: &ServiceSnapshot) -> u64 {
 }
 
 fn is_unplaced(task: &ObservedTask) -> bool {
-    task.status.state == TaskState::Pending && !task.status.err.is_empty()
+    task.is_stalled() && !task.status.err.is_empty()
 }
 
 /// Whether some tasks cannot be placed and all others run. An update of such a service can
@@ -344,8 +347,8 @@ fn is_settled(snapshot: &ServiceSnapshot) -> bool {
         && slots.values().all(|task| is_unplaced(task) || task.verdict.is_up())
 }
 
-fn state_rank(task: &Task) -> Option<usize> {
-    let state = task.status.state;
+fn state_rank(task: &ObservedTask) -> Option<usize> {
+    let state = task.display_state();
     (!task.has_ended()).then(|| state as usize + usize::from(state > TaskState::New))
 }
 
@@ -369,7 +372,7 @@ fn task_line(name: String, task: Option<&ObservedTask>, snapshot: &ServiceSnapsh
         }
         return TaskLine { name, text, state: None, pull };
     }
-    TaskLine { name, text: task.status.state.to_string(), state: state_rank(task), pull }
+    TaskLine { name, text: task.display_state().to_string(), state: state_rank(task), pull }
 }
 
 fn latest_error<'a>(task: &'a ObservedTask, snapshot: &'a ServiceSnapshot) -> &'a str {

@@ -12,7 +12,7 @@ use super::snapshot::{Snapshot, is_periodic};
 use crate::deploy::options::Goal;
 use crate::output::age::{now_micros, parse_micros};
 use crate::output::{schedule, task_pull};
-use crate::tasks::{ObservedTask, describe, explain};
+use crate::tasks::{ObservedTask, describe, describe_reported, explain};
 
 /// A service fails if one of its slots needs more tasks than this during a deploy.
 const ATTEMPTS_MAX: usize = 3;
@@ -230,7 +230,7 @@ impl Progress {
         self.obstacle = failed.map(|task| explain(task));
         self.summary.push_str(&match (failed, tasks.last()) {
             (Some(task), _) => format!(", {}", describe(task, service)),
-            (None, task) => format!(", {}", task.map_or("", |task| task.status.state.as_str())),
+            (None, task) => format!(", {}", task.map_or("", |task| task.display_state().as_str())),
         });
     }
 
@@ -312,10 +312,14 @@ impl Progress {
     }
 }
 
-/// The only container of a Compose service needs no name.
-fn describe_failure(task: &Task, service: &Service) -> String {
+fn describe_failure(task: &ObservedTask, service: &Service) -> String {
+    explain_if_single(task, service).unwrap_or_else(|| describe(task, service))
+}
+
+/// The bare error of a Compose service's only container, which needs no name.
+fn explain_if_single(task: &Task, service: &Service) -> Option<String> {
     let is_single = service.spec.kind().is_compose() && service.spec.mode.count() == Some(1);
-    if is_single && !task.status.err.is_empty() { explain(task) } else { describe(task, service) }
+    (is_single && !task.status.err.is_empty()).then(|| explain(task))
 }
 
 /// Why a service has no task of its current spec. `None` if its update may only be slow.
@@ -324,7 +328,8 @@ fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<Strin
         return Some("no node can run the service".to_owned());
     }
     let mut outdated = snapshot.outdated.iter().filter(|task| task.service_id == service.id);
-    outdated.find(|task| !task.status.err.is_empty()).map(|task| describe_failure(task, service))
+    let task = outdated.find(|task| !task.status.err.is_empty())?;
+    Some(explain_if_single(task, service).unwrap_or_else(|| describe_reported(task, service)))
 }
 
 /// Whether a stop, a drain or the removal of its node has ended a job that is not rescheduled.
