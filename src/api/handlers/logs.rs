@@ -19,9 +19,7 @@ use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::executor::logs::{LinesNext, LogSource};
 use skep_logic::manager::io::View;
-use skep_model::engine::stream::{
-    DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK, MULTIPLEXED_STREAM, RAW_STREAM, StdStream,
-};
+use skep_model::engine::stream::{LogOrigin, MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};
 use skep_model::task::{Task, TaskState};
@@ -524,8 +522,12 @@ fn now_ns() -> i128 {
 
 /// The `details` string as Docker's client parses it: `k=v,k=v`, query-escaped and sorted.
 fn details(task: &Task) -> String {
-    let node = task.node.map(|node| node.to_string()).unwrap_or_default();
-    format!("{DETAIL_NODE}={node},{DETAIL_SERVICE}={},{DETAIL_TASK}={}", task.service, task.id)
+    let origin = LogOrigin {
+        node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
+        service_id: task.service.to_string(),
+        task_id: task.id.to_string(),
+    };
+    origin.to_details()
 }
 
 /// Appends one line in Docker's format: time, details, text. It is framed unless the task has a

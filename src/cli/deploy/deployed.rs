@@ -5,7 +5,7 @@ use skep_compose::project::Project;
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::service::Service;
 use skep_model::engine::state::RunState;
-use skep_model::engine::stream::DETAIL_SERVICE;
+use skep_model::label;
 
 use super::cluster;
 use super::load::{self, LoadOptions};
@@ -148,7 +148,7 @@ impl Deployed {
 }
 
 pub(crate) fn is_of_service(container: &ContainerSummary, service: &Service) -> bool {
-    container.labels.get(DETAIL_SERVICE) == Some(&service.id)
+    label::SERVICE_ID.get(&container.labels) == Some(service.id.as_str())
 }
 
 pub(crate) fn name_of(container: &ContainerSummary) -> String {

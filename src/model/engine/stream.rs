@@ -1,6 +1,7 @@
 //! What the Engine API streams: log frames, progress lines, events.
 
-use super::engine;
+use super::{Labels, engine};
+use crate::label::{NODE_ID, SERVICE_ID, TASK_ID};
 
 /// Bytes before the payload of each log frame: the stream, three zeros, the length in big endian.
 pub const FRAME_HEADER: usize = 8;
@@ -11,12 +12,33 @@ pub const MULTIPLEXED_STREAM: &str = "application/vnd.docker.multiplexed-stream"
 /// `Content-Type` of a terminal's bytes, and of frames before API 1.42.
 pub const RAW_STREAM: &str = "application/vnd.docker.raw-stream";
 
-/// The detail key for the node id, on each line of a service's log.
-pub const DETAIL_NODE: &str = "com.docker.swarm.node.id";
-/// The detail key for the service id.
-pub const DETAIL_SERVICE: &str = "com.docker.swarm.service.id";
-/// The detail key for the task id.
-pub const DETAIL_TASK: &str = "com.docker.swarm.task.id";
+/// The task that wrote a line of a service's log. The line's details carry these IDs under the names
+/// of the container's labels.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LogOrigin {
+    pub node_id: String,
+    pub service_id: String,
+    pub task_id: String,
+}
+
+impl LogOrigin {
+    /// The details as Docker's client parses them: `k=v,k=v`, sorted by key. IDs need no escaping.
+    #[must_use]
+    pub fn to_details(&self) -> String {
+        let Self { node_id, service_id, task_id } = self;
+        format!("{NODE_ID}={node_id},{SERVICE_ID}={service_id},{TASK_ID}={task_id}")
+    }
+
+    /// Removes the IDs from the parsed details of a line. A missing ID is empty.
+    pub fn take_from(details: &mut Labels) -> Self {
+        let mut take = |name: &str| details.remove(name).unwrap_or_default();
+        Self {
+            node_id: take(NODE_ID.name),
+            service_id: take(SERVICE_ID.name),
+            task_id: take(TASK_ID.name),
+        }
+    }
+}
 
 /// Where the payload of a log frame came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

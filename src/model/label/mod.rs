@@ -90,6 +90,12 @@ pub const RECREATED: Label<u64> = Label::new("skep.recreated");
 /// On containers: whose containers a mounted API socket lists.
 pub const API_VIEW: Label<ApiView> = Label::new("skep.api.view");
 
+/// On containers: the ID of their node.
+pub const NODE_ID: Label<String> = Label::new("com.docker.swarm.node.id");
+
+/// On containers: the ID of their service.
+pub const SERVICE_ID: Label<String> = Label::new("com.docker.swarm.service.id");
+
 /// On containers: the ID of their task.
 pub const TASK_ID: Label<TaskId> = Label::new("com.docker.swarm.task.id");
 

@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 
 use skep_model::compose_labels::project_and_service;
 use skep_model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
-use skep_model::engine::stream::{DETAIL_NODE, DETAIL_TASK};
 use skep_model::engine::task::Task;
 use skep_model::kind::ServiceKind;
-use skep_model::task::TaskState;
+use skep_model::label;
 
 use super::run;
 use super::service::logs::parse_time;
@@ -25,6 +24,7 @@ use crate::deploy::apply::files;
 use crate::error::{CliError, plain};
 use crate::json;
 use crate::output::{age, format, log_stream};
+use crate::poll::Poller;
 
 /// `wait` fails after this many errors in a row, which are at least a second apart.
 const WAIT_FAILURES_MAX: u32 = 60;
@@ -95,7 +95,7 @@ fn start_each(containers: &[String], action: &str, ctx: &mut Context) -> Result<
         // Only a manager with a leader finds another node's container, so no request below waits for one.
         if let Some((project, key)) = names
             && found.mounts.iter().any(|it| it.r#type == "bind")
-            && labels.get(DETAIL_NODE) != Some(&ctx.client.brief_info()?.swarm.node_id)
+            && label::NODE_ID.get(labels) != Some(ctx.client.brief_info()?.swarm.node_id.as_str())
         {
             files::refresh(
                 project,
@@ -130,16 +130,14 @@ fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
         && container.host_config.restart_policy.name != "no";
     let action = if would_restart { "stop?signal=KILL" } else { "kill" };
     ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
-    let start = Instant::now();
     let has_ports =
         ServiceKind::of(labels).is_compose() && !container.host_config.port_bindings.is_empty();
-    while let Some(id) = labels.get(DETAIL_TASK).filter(|_| has_ports)
-        && start.elapsed() < Duration::from_secs(3)
-        && ctx.client.get::<Task>(&format!("/tasks/{id}")).is_ok_and(|it| {
-            it.desired_state == TaskState::Running || it.status.state == TaskState::Running
-        })
-    {
-        std::thread::sleep(Duration::from_millis(20));
+    if has_ports && let Some(id) = label::TASK_ID.get(labels) {
+        let poller = Poller::every(Duration::from_millis(20)).with_timeout(Duration::from_secs(3));
+        poller.until_true::<CliError>(|| {
+            let task = ctx.client.get::<Task>(&format!("/tasks/{id}"));
+            Ok(!task.is_ok_and(|task| task.may_hold_ports()))
+        })?;
     }
     ctx.print_line(name)
 }

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use skep_model::engine::event::EventMessage;
-use skep_model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE};
+use skep_model::label;
 
 use super::feed::{Feed, Resource};
 use super::follow::{open, read_line};
@@ -22,8 +22,9 @@ const EVENT_BYTES_MAX: u64 = 1 << 20;
 
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// The attributes that reach the page. Others may be container labels.
-const ATTRIBUTES: [&str; 11] = [
+/// The attributes that reach the page, besides the IDs of a container's node and service. Others
+/// may be container labels.
+const ATTRIBUTES: [&str; 9] = [
     "name",
     "exitCode",
     "state.new",
@@ -33,8 +34,6 @@ const ATTRIBUTES: [&str; 11] = [
     "replicas.new",
     "image.new",
     "updatestate.new",
-    DETAIL_NODE,
-    DETAIL_SERVICE,
 ];
 
 /// Runs until the feed is closed.
@@ -87,13 +86,18 @@ fn is_shown(event: &EventMessage) -> bool {
 }
 
 fn summarize(event: &EventMessage, sequence: u64) -> Value {
-    let copy = |key: &&str| Some(((*key).to_owned(), json!(event.actor.attributes.get(*key)?)));
+    let mut attributes = event.actor.attributes.clone();
+    attributes.retain(|key, _| {
+        ATTRIBUTES.contains(&key.as_str())
+            || label::NODE_ID.has_name(key)
+            || label::SERVICE_ID.has_name(key)
+    });
     json!({
         "sequence": sequence,
         "time": event.time_nano / 1_000_000,
         "type": event.kind,
         "action": event.action,
         "id": event.actor.id,
-        "attributes": ATTRIBUTES.iter().filter_map(copy).collect::<Map<_, _>>(),
+        "attributes": attributes,
     })
 }

@@ -8,7 +8,8 @@ use std::io::{self, BufRead, BufWriter, Read, Write};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
-use skep_model::engine::stream::{DETAIL_TASK, FRAME_HEADER, StdStream};
+use skep_model::engine::stream::{FRAME_HEADER, StdStream};
+use skep_model::label;
 
 use super::follow::{open, read_line};
 use super::summary::millis;
@@ -87,7 +88,8 @@ fn parse_line(line: &[u8], is_stderr: bool) -> Value {
         (Some(time), Some(details), text) => (Some(time), details, text.unwrap_or("")),
         _ => (None, "", line),
     };
-    let task = details.split(',').find_map(|it| it.strip_prefix(DETAIL_TASK)?.strip_prefix('='));
+    let mut fields = details.split(',').filter_map(|field| field.split_once('='));
+    let task = fields.find_map(|(key, value)| label::TASK_ID.has_name(key).then_some(value));
     let text = if is_truncated { format!("{text}…") } else { text.to_owned() };
     json!({ "time": time, "task": task.unwrap_or(""), "stderr": is_stderr, "text": text })
 }

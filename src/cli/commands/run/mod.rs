@@ -11,9 +11,9 @@ use skep_compose::stack::Service as Wanted;
 use skep_model::container::LEVEL;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::Service;
-use skep_model::engine::stream::DETAIL_SERVICE;
 use skep_model::engine::task::Task;
 use skep_model::kind::StartMode;
+use skep_model::label;
 
 use crate::args::container::{Attach, Start};
 use crate::args::run::{ContainerFlags, Create, Run};
@@ -132,7 +132,7 @@ fn check_level(client: &Client) -> Result<(), CliError> {
 
 /// The service of a container that is its only one.
 fn service_of(client: &Client, container: &ContainerInspect) -> Result<Service, CliError> {
-    let id = container.config.labels.get(DETAIL_SERVICE).map_or("", String::as_str);
+    let id = label::SERVICE_ID.get(&container.config.labels).unwrap_or_default();
     let service: Service = client.get(&format!("/services/{id}"))?;
     let name = &service.spec.name;
     match service.spec.mode.count() {

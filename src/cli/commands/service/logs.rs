@@ -8,7 +8,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::duration::parse_duration;
 use skep_base::escape;
 use skep_model::engine::service::Service;
-use skep_model::engine::stream::{DETAIL_NODE, DETAIL_SERVICE, DETAIL_TASK};
+use skep_model::engine::stream::LogOrigin;
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::error_code::ErrorCode;
 use skep_model::label;
@@ -207,7 +207,7 @@ fn format_seconds(nanos: i128) -> String {
 /// Builds and caches each task's `web.1.TASKID@node | ` prefix.
 struct Prefixes<'a> {
     names: NameResolver<'a>,
-    cache: BTreeMap<(String, String, String), String>,
+    cache: BTreeMap<LogOrigin, String>,
     tasks: BTreeMap<String, u64>,
     /// Set without a quorum: names and slots then come from the list of local tasks.
     local: Option<&'a Client>,
@@ -230,15 +230,14 @@ impl Prefixes<'_> {
             .filter_map(|pair| pair.split_once('='))
             .map(|(key, value)| (decode(key), decode(value)))
             .collect();
-        let mut take = |key| fields.remove(key).unwrap_or_default();
-        let context = (take(DETAIL_SERVICE), take(DETAIL_TASK), take(DETAIL_NODE));
+        let origin = LogOrigin::take_from(&mut fields);
         let mut out = Vec::new();
         if self.args.timestamps {
             out.extend_from_slice(time);
             out.push(b' ');
         }
         let at = if self.project.is_some() { 0 } else { out.len() };
-        out.splice(at..at, self.prefix(context).bytes());
+        out.splice(at..at, self.prefix(origin).bytes());
         if self.args.details {
             let rest: Vec<String> =
                 fields.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -249,11 +248,11 @@ impl Prefixes<'_> {
         out
     }
 
-    fn prefix(&mut self, context: (String, String, String)) -> String {
-        if let Some(cached) = self.cache.get(&context) {
+    fn prefix(&mut self, origin: LogOrigin) -> String {
+        if let Some(cached) = self.cache.get(&origin) {
             return cached.clone();
         }
-        let (service, task, node) = &context;
+        let LogOrigin { service_id: service, task_id: task, node_id: node } = &origin;
         let slot = self.slot(task);
         let mut name = format!("{}.{slot}", self.names.service(service));
         if !self.args.no_task_ids {
@@ -272,7 +271,7 @@ impl Prefixes<'_> {
             }
         };
         let prefix = escape::single_line(&prefix).into_owned();
-        self.cache.insert(context, prefix.clone());
+        self.cache.insert(origin, prefix.clone());
         prefix
     }
 

@@ -8,7 +8,6 @@ use skep_compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
 use skep_compose::translate::share_network;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::engine::stream::DETAIL_SERVICE;
 use skep_model::kind::StartMode;
 use skep_model::label;
 use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
@@ -73,8 +72,9 @@ fn find<'a>(
         Err(error) if error.is_not_found() => return Err(MISSING.to_owned()),
         found => found.map_err(|error| error.to_string())?,
     };
-    let id = container.config.labels.get(DETAIL_SERVICE);
-    let mut owner = cluster.services.iter().find(|it| Some(&it.id) == id).ok_or(MISSING)?;
+    let id = label::SERVICE_ID.get(&container.config.labels);
+    let mut owner =
+        cluster.services.iter().find(|service| Some(service.id.as_str()) == id).ok_or(MISSING)?;
     let joined = network_mode(&owner.spec).strip_prefix(SERVICE_PREFIX);
     if let Some(name) = joined {
         owner =

@@ -4,7 +4,7 @@ use skep_base::collections::BTreeSet;
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::service::Service;
 use skep_model::engine::state::RunState;
-use skep_model::engine::stream::DETAIL_SERVICE;
+use skep_model::label;
 use skep_model::volume::argument;
 
 use crate::client::Client;
@@ -16,7 +16,7 @@ use crate::error::{CliError, plain};
 pub(crate) fn check_none(client: &Client, stack: &str, names: &[String]) -> Result<(), CliError> {
     let mut services: Vec<Service> = cluster::list(client, "/services", stack)?;
     services.retain(|service| names.contains(&service.spec.name));
-    let is_selected = |id: &String| services.iter().any(|service| service.id == *id);
+    let is_selected = |id: &str| services.iter().any(|service| service.id == id);
     let tasks = cluster::tasks(client, stack)?;
     let running = tasks.iter().filter(|task| task.verdict.is_up() && is_selected(&task.service_id));
     let mut paused = Vec::new();
@@ -25,7 +25,7 @@ pub(crate) fn check_none(client: &Client, stack: &str, names: &[String]) -> Resu
             cluster::list(&client.on_node(node), "/containers/json?all=1", stack)?;
         let is_paused = |container: &&ContainerSummary| {
             container.state == RunState::Paused
-                && container.labels.get(DETAIL_SERVICE).is_some_and(is_selected)
+                && label::SERVICE_ID.get(&container.labels).is_some_and(is_selected)
         };
         paused.extend(containers.iter().filter(is_paused).map(|it| argument(&name_of(it))));
     }
