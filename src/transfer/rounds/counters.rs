@@ -1,10 +1,19 @@
-//! Counts the rounds that change each root, so that a standby notices a source whose disk has gone
-//! back in time. Clocks cannot show that.
+//! Detects a source whose disk has gone back in time, for example because the user has restored a
+//! disk image. Without this check, the next round would overwrite the standby's newer copy.
+//!
+//! The source stores one counter for each root of a [`Tree`], which is a volume or a bind source.
+//! Timestamps would not work, because the clock keeps running when a disk is restored.
+//!
+//! 1. At the start of a round, the source sends its counters ([`Counters::read`]). The standby
+//!    refuses the round if one is lower than the value that it has stored (`replica::origin`).
+//! 2. During the round, the source records which roots have changed.
+//! 3. At the end, the source increments the counters of those roots and sends the new values
+//!    ([`Counters::commit`]). The standby stores them with its copy.
 //!
 //! **Invariant:** the source syncs a counter before it commits the round. A power cut can therefore
 //! leave the source ahead of its standby, but never behind.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_base::collections::{BTreeMap, BTreeSet};
@@ -14,72 +23,96 @@ use skep_os::disk::state_file;
 
 use super::Tree;
 
-const VERSION: u16 = 1;
+const FILE_VERSION: u16 = 1;
 
-/// The most counters in the file. Beyond that, it keeps only those of the current round.
+/// The most counters in the file. At the limit, the next commit drops those of all other trees.
 const COUNTERS_MAX: usize = 16_384;
 
-/// By the key of a root. A missing counter is 0.
+/// Serializes updates of the file, which all standbys of a node share.
+static FILE_LOCK: Mutex<()> = Mutex::new(());
+
+/// The number of rounds that have changed each root, by the root's key. A missing entry means 0.
 pub(crate) type Counts = BTreeMap<Vec<u8>, u64>;
 
-/// Follows the method after [`RoundMessage::Commit`](super::exchange::RoundMessage::Commit).
+/// What the source reports about itself when it commits a round. It is sent in the data of
+/// [`RoundMessage::Commit`](super::exchange::RoundMessage::Commit).
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Origin {
+    /// The counters of the tree's roots, including this round.
     pub(crate) counts: Counts,
     /// The source's host is shutting down, and had stopped the writers before the round.
     pub(crate) is_last: bool,
 }
 
-/// The source's side. The default counts nothing, as in a move.
+/// The source's counters for one standby.
+///
+/// The default value has no file, and so neither stores nor sends counters. Volume moves use it,
+/// because they have no older copy to protect.
 #[derive(Debug, Default)]
 pub struct Counters {
-    path: Option<PathBuf>,
-    /// The roots with changes that no round has committed yet.
-    pub(super) changed: BTreeSet<Vec<u8>>,
-    /// As in [`Origin`].
+    file: Option<PathBuf>,
+    /// The keys of the roots that have changed since their counters were last incremented.
+    pub(super) changed_roots: BTreeSet<Vec<u8>>,
+    /// Whether the host is shutting down and has stopped the writers. Each commit reports this.
     pub is_last: bool,
 }
 
 impl Counters {
-    /// All standbys of a node share one file.
-    pub fn new(path: PathBuf) -> Self {
-        Self { path: Some(path), ..Self::default() }
+    /// Keeps the counters in `file`, which need not exist yet.
+    pub fn new(file: PathBuf) -> Self {
+        Self { file: Some(file), ..Self::default() }
     }
 
-    /// The stored counters of a tree. `None` if the source counts nothing, or cannot read them now.
+    /// Returns the stored counters of the tree's roots, or `None` if counting is disabled or the
+    /// file cannot be read.
     pub(super) fn read(&self, tree: &Tree) -> Option<Counts> {
-        let mut counts = self.read_all()?;
-        counts.retain(|key, _| tree.roots.iter().any(|root| root.key == *key));
-        Some(counts)
+        read_tree_counts(self.file.as_ref()?, tree)
     }
 
-    /// Raises the counters of the changed roots. On a full disk they stay as they are.
+    /// Increments and syncs the counters of the changed roots, and returns the report for the
+    /// standby.
+    ///
+    /// Returns `None` if counting is disabled, or if the file cannot be read or written, as on a full
+    /// disk. The round still succeeds, and the next commit increments the counters instead.
     pub(super) fn commit(&mut self, tree: &Tree) -> Option<Origin> {
-        static WRITING: Mutex<()> = Mutex::new(());
-        let _guard = WRITING.lock();
-        if let Some(path) = self.path.as_ref().filter(|_| !self.changed.is_empty()) {
-            let all = self.read_all().filter(|it| it.len() < COUNTERS_MAX);
-            let mut counts = all.or_else(|| self.read(tree))?;
-            self.changed.iter().for_each(|key| *counts.entry(key.clone()).or_default() += 1);
-            match state_file::write(path, Kind::ROUND_COUNTERS, VERSION, &counts) {
-                Ok(()) => self.changed.clear(),
-                // The file may have been replaced without a sync, so no value is safe to announce.
-                Err(error) => {
-                    log_chain!(warn, error, "cannot count a round");
-                    return None;
-                }
+        let _guard = FILE_LOCK.lock();
+        let file = self.file.as_ref()?;
+        if !self.changed_roots.is_empty() {
+            let mut counts = match read_all_counts(file) {
+                Some(counts) if counts.len() < COUNTERS_MAX => counts,
+                _ => read_tree_counts(file, tree)?,
+            };
+            for key in &self.changed_roots {
+                *counts.entry(key.clone()).or_default() += 1;
             }
+            if let Err(error) = state_file::write(file, Kind::ROUND_COUNTERS, FILE_VERSION, &counts)
+            {
+                // The failed write may have replaced the file without syncing it. A power cut could
+                // then undo a value that was read back, so the standby must not receive one.
+                log_chain!(warn, error, "cannot count a round");
+                return None;
+            }
+            self.changed_roots.clear();
         }
-        Some(Origin { counts: self.read(tree)?, is_last: self.is_last })
+        Some(Origin { counts: read_tree_counts(file, tree)?, is_last: self.is_last })
     }
+}
 
-    fn read_all(&self) -> Option<Counts> {
-        match state_file::read(self.path.as_ref()?, Kind::ROUND_COUNTERS, VERSION) {
-            Ok(counts) => Some(counts.unwrap_or_default()),
-            Err(error) => {
-                log_chain!(warn, error, "cannot read the counters of the rounds");
-                error.is_damage().then(Counts::new)
-            }
+/// Like [`read_all_counts`], but returns only the counters of the tree's roots.
+fn read_tree_counts(file: &Path, tree: &Tree) -> Option<Counts> {
+    let mut counts = read_all_counts(file)?;
+    counts.retain(|key, _| tree.roots.iter().any(|root| root.key == *key));
+    Some(counts)
+}
+
+/// Reads the counters of all trees. A missing or damaged file has no counters. Returns `None` after
+/// any other error, because the file may still be intact.
+fn read_all_counts(file: &Path) -> Option<Counts> {
+    match state_file::read(file, Kind::ROUND_COUNTERS, FILE_VERSION) {
+        Ok(counts) => Some(counts.unwrap_or_default()),
+        Err(error) => {
+            log_chain!(warn, error, "cannot read the counters of the rounds");
+            error.is_damage().then(Counts::new)
         }
     }
 }

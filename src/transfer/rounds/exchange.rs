@@ -92,13 +92,13 @@ pub fn send(
         }
         _ => return Err(PassError::protocol("an unexpected response")),
     }
-    let changed = RefCell::new(std::mem::take(&mut index.counters.changed));
+    let changed = RefCell::new(std::mem::take(&mut index.counters.changed_roots));
     let record = |key: &[u8]| {
         changed.borrow_mut().insert(key.to_vec());
         true
     };
     let result = source.run(index, &mut RootFilter::new(channel, &record));
-    index.counters.changed = changed.take();
+    index.counters.changed_roots = changed.take();
     let result = match result {
         Err(RoundError::Broken(error)) => return Err(error),
         result => check().and(result.map_err(PassError::from)),
