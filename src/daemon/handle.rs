@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use async_channel::{Sender, TrySendError};
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::sync::RwLock;
+use skep_host::data::DataStore;
 use skep_host::runtime::Runtime;
 use skep_logic::manager::io::CommandError;
 use skep_logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
@@ -118,7 +119,13 @@ impl Handle {
         self.shared.leaderless_for() >= LEADERLESS_TIMEOUT.as_std()
     }
 
-    /// The containers, volumes and logs of this node.
+    /// The volumes, bind sources and standby copies of this node.
+    #[must_use]
+    pub(super) fn data_store(&self) -> &DataStore {
+        &self.shared.host.data_store
+    }
+
+    /// The containers and logs of this node.
     #[must_use]
     pub(super) fn runtime(&self) -> &Runtime {
         &self.shared.host.runtime

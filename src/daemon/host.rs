@@ -8,10 +8,11 @@ use std::time::Duration;
 use skep_base::io_error::if_exists;
 use skep_base::sync::Mutex;
 use skep_host::cgroup_home;
+use skep_host::data::DataStore;
 use skep_host::dataplane::DataplaneConfig;
 use skep_host::images::{ImageStore, RegistryConfig};
 use skep_host::net::{Net, NetConfig};
-use skep_host::runtime::{Runtime, RuntimeConfig};
+use skep_host::runtime::{Runtime, RuntimeConfig, RuntimeError};
 use skep_host::secrets::sealed_copies::SealedCopies;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::protocol::peer::ManagerAddress;
@@ -39,13 +40,14 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Tries the refused ports again, and returns those that remain.
 pub(crate) type Rebind = Arc<dyn Fn() -> Option<Vec<RefusedPort>> + Send + Sync>;
 
-/// The image store, container runtime, network and directories of this host.
+/// The image store, stored data, container runtime, network and directories of this host.
 pub(crate) struct Host {
     pub(crate) info: HostInfo,
     /// The keys of the configuration file that have no effect.
     pub(crate) config_warnings: Vec<String>,
     pub(crate) images: Arc<ImageStore>,
     pub(crate) fetcher: Arc<Fetcher>,
+    pub(crate) data_store: Arc<DataStore>,
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) net: Arc<Net>,
     pub(crate) data: DataRoot,
@@ -86,7 +88,7 @@ impl Host {
         let cgroups = cgroup_home::enter(data.path()).or_fatal("cannot set up the cgroups")?;
         let exe = std::env::current_exe().or_fatal("cannot find the path of this executable")?;
         let socket = options.socket().map_err(Fatal::message)?;
-        let runtime = Runtime::open(RuntimeConfig {
+        let (data_store, runtime) = open_runtime(RuntimeConfig {
             data_root: data.path().to_owned(),
             exec_root: exec.path().to_owned(),
             api_socket: socket.clone(),
@@ -119,6 +121,7 @@ impl Host {
             config_warnings: config.warnings.clone(),
             fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
             images,
+            data_store: Arc::new(data_store),
             runtime: Arc::new(runtime),
             net,
             state_writer: StateWriter::new(data.clone()),
@@ -174,6 +177,13 @@ fn prepare_roots(options: &Options) -> Result<(DataRoot, ExecRoot), Fatal> {
         ));
     }
     Ok((data, exec))
+}
+
+/// Opens the stored data, and the container runtime that mounts it.
+fn open_runtime(config: RuntimeConfig) -> Result<(DataStore, Runtime), RuntimeError> {
+    let data_store = DataStore::open(&config.data_root, &config.exec_root)?;
+    let runtime = Runtime::open(config, Arc::clone(data_store.volumes()))?;
+    Ok((data_store, runtime))
 }
 
 fn open_images(config: &Config, data: &DataRoot, info: &HostInfo) -> Result<ImageStore, Fatal> {

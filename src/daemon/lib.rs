@@ -171,7 +171,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         stop();
     }
     // Their trace instances would outlive the process.
-    host.runtime.volumes().drop_indexes(&|_| false);
+    host.data_store.standbys().drop_indexes();
     skep_host::cgroup_home::hand_over_children();
     log::info!("stopped; containers and published ports keep running");
     Ok(())

@@ -9,6 +9,7 @@ use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
 use skep_base::collections::BTreeSet;
 use skep_base::encoding::FEATURE_LEVEL;
+use skep_host::data::DataStore;
 use skep_host::net::{reachable_subnets, reload_name_servers};
 use skep_host::runtime::Runtime;
 use skep_logic::manager::wire::DESCRIPTION_BYTES_MAX;
@@ -115,24 +116,27 @@ pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
 /// The node's description with its current routes, devices and volumes.
 pub(super) fn current_description(
     description: &NodeDescription,
-    runtime: &Runtime,
+    data_store: &DataStore,
 ) -> NodeDescription {
     reload_name_servers();
-    cached_description(description, runtime)
+    cached_description(description, data_store)
 }
 
 /// Like [`current_description`], but reads no disk.
-pub(super) fn cached_description(base: &NodeDescription, runtime: &Runtime) -> NodeDescription {
+pub(super) fn cached_description(
+    base: &NodeDescription,
+    data_store: &DataStore,
+) -> NodeDescription {
     let routes = reachable_subnets().unwrap_or_else(|err| {
         log_chain!(warn, err, "cannot read the host's routes");
         base.routes.clone()
     });
-    let volumes = bounded_volumes(runtime.volumes().index().named());
+    let volumes = bounded_volumes(data_store.volumes().index().named());
     let (devices, removed_copies) =
-        (devices(Path::new("/dev")), runtime.volumes().removed_copies());
+        (devices(Path::new("/dev")), data_store.volumes().removed_copies());
     // Bind sources get the room that the volumes leave. One that is left out only has to exist.
     let mut bytes: usize = volumes.iter().flatten().map(encoded_bytes).sum();
-    let mut binds = runtime.volumes().index().binds();
+    let mut binds = data_store.volumes().index().binds();
     binds.truncate(NODE_VOLUMES_MAX);
     binds.retain(|it| {
         bytes += encoded_bytes(it) + size_of_val(&it.inode);

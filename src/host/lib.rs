@@ -14,10 +14,12 @@
 extern crate skep_base;
 
 pub mod cgroup_home;
+pub mod data;
 pub mod dataplane;
 pub mod dns;
 pub mod flag_help;
 pub mod floating_ip;
+mod fs;
 pub mod gossip;
 pub mod images;
 pub mod install;

@@ -127,7 +127,7 @@ impl LocalNode for Handle {
         let config = self.shared.host.config_warnings.iter().cloned();
         let other = refusal.into_iter().chain(self.runtime().apparmor_warning()).chain(config);
         let other = other.map(|text| Warning::new(KIND_OTHER, text));
-        let outdated = self.runtime().set_superseded_aside().into_iter();
+        let outdated = self.data_store().volumes().set_superseded_aside(self.runtime()).into_iter();
         let other = other.chain(outdated.map(|text| Warning::new(KIND_OUTDATED_COPY, text)));
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))

@@ -60,10 +60,10 @@ impl Backups<'_> {
             }
         };
         for promotion in plan.promotions.iter_mut().filter(|it| it.node_id == local.to_string()) {
-            let volumes = self.0.runtime().volumes();
-            let shutdown = promotion.data.iter().find_map(|it| volumes.holder_shutdown(it));
+            let standbys = self.0.data_store().standbys();
+            let shutdown = promotion.data.iter().find_map(|it| standbys.holder_shutdown(it));
             promotion.shutdown_time = shutdown.map(|it| it.to_string()).unwrap_or_default();
-            let points = promotion.data.iter().flat_map(|it| volumes.restore_points(it));
+            let points = promotion.data.iter().flat_map(|it| standbys.restore_points(it));
             promotion.time = points.last().map(|it| it.time.to_string()).unwrap_or_default();
         }
         Ok(plan)
@@ -125,14 +125,14 @@ impl Backups<'_> {
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 Err(RequestError::NoSwarm) => {
-                    let mut ids = host.runtime.volumes().former_ids().into_iter();
+                    let mut ids = host.data_store.standbys().former_ids().into_iter();
                     let former = ids.find(|id| store.node(*id).is_some());
                     break ReturningNode {
                         id: former.map_or_else(new_id, Ok)?,
                         address: String::new(),
                         description: node_info::current_description(
                             &host.info.description,
-                            &host.runtime,
+                            &host.data_store,
                         ),
                         state: former.map(|_| LocalState::default()),
                         fence: <_>::default(),
@@ -142,8 +142,8 @@ impl Backups<'_> {
             }
         };
         if let Some(state) = &mut node.state {
-            state.standby_copies = host.runtime.volumes().standby_copies(node.id);
-            state.moved_copies = host.runtime.volumes().moved_copies();
+            state.standby_copies = host.data_store.standbys().standby_copies(node.id);
+            state.moved_copies = host.data_store.moves().moved_copies();
         }
         Ok(node)
     }

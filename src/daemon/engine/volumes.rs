@@ -10,11 +10,12 @@ use skep_archive::{ArchiveError, Backup};
 use skep_base::collections::BTreeSet;
 use skep_base::error_chain;
 use skep_base::id::TaskId;
+use skep_host::data::DataStore;
+pub use skep_host::data::archive::ImportMode;
+use skep_host::data::archive::{ImportError, VolumeContent};
+use skep_host::data::snapshot::Snapshot;
 use skep_host::runtime::Runtime;
 use skep_host::runtime::pause::Pause;
-pub use skep_host::runtime::volume::archive::ImportMode;
-use skep_host::runtime::volume::archive::{ImportError, VolumeContent};
-use skep_host::runtime::volume::snapshot::Snapshot;
 use skep_logic::node::COMMAND_TIMEOUT_SECS;
 use skep_model::engine::Labels;
 use skep_model::engine::standby::DetachedCopy;
@@ -69,11 +70,11 @@ pub trait Volumes {
 
 impl Volumes for Handle {
     fn volumes(&self) -> Result<Vec<Volume>, HostError> {
-        Ok(self.runtime().volumes().list()?)
+        Ok(self.data_store().volumes().list()?)
     }
 
     fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError> {
-        Ok(self.runtime().unused_volumes()?)
+        Ok(self.data_store().unused_volumes(self.runtime())?)
     }
 
     fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
@@ -88,14 +89,14 @@ impl Volumes for Handle {
         labels: &Labels,
         options: &Labels,
     ) -> Result<Volume, HostError> {
-        Ok(self.runtime().volumes().create(name, labels, options)?)
+        Ok(self.data_store().volumes().create(name, labels, options)?)
     }
 
     fn volume_remove(&self, name: &str, even_if_frozen: bool) -> Result<u64, HostError> {
         if !even_if_frozen {
-            self.runtime().volumes().check_not_frozen(name)?;
+            self.data_store().volumes().transfers().check_not_frozen(name)?;
         }
-        Ok(self.runtime().remove_volume(name)?)
+        Ok(self.data_store().volumes().remove(name, self.runtime())?)
     }
 
     fn serve_volume_transfer(&self, socket: &UnixStream) {
@@ -106,7 +107,7 @@ impl Volumes for Handle {
     }
 
     fn volume_data(&self) -> Result<VolumeData<'_>, HostError> {
-        Ok(VolumeData(self.runtime()))
+        Ok(VolumeData { store: self.data_store(), runtime: self.runtime() })
     }
 }
 
@@ -118,13 +119,16 @@ fn split_import_error<T>(
         Ok(value) => Ok(Ok(value)),
         Err(ImportError::Archive(error)) => Ok(Err(error)),
         Err(ImportError::Conflict(message)) => Err(conflict(message)),
-        Err(ImportError::Runtime(error)) => Err(error.into()),
+        Err(ImportError::Data(error)) => Err(error.into()),
     }
 }
 
 /// The files of this node's volumes.
 #[derive(Clone, Copy, Debug)]
-pub struct VolumeData<'a>(&'a Runtime);
+pub struct VolumeData<'a> {
+    store: &'a DataStore,
+    runtime: &'a Runtime,
+}
 
 impl<'a> VolumeData<'a> {
     /// Describes a volume, or a bind source if `name` is an absolute path.
@@ -135,27 +139,30 @@ impl<'a> VolumeData<'a> {
         with_version: bool,
     ) -> Result<DataStatus, HostError> {
         let detached = self.detached_copies().into_iter().flat_map(|it| it.data).collect();
-        Ok(DataStatus { detached, ..self.0.data_status(name, measure, with_version)? })
+        Ok(DataStatus { detached, ..self.store.status(name, measure, with_version)? })
     }
 
     pub fn detached_copies(self) -> Vec<DetachedCopy> {
-        self.0.volumes().detached_copies()
+        self.store.standbys().detached_copies()
     }
 
     pub fn change_detached(self, name: &str, action: NodeAction) -> Result<(), HostError> {
-        self.0.change_detached(name, action).map_err(|error| conflict(error.to_string()))
+        self.store
+            .standbys()
+            .change_detached(name, action, self.runtime)
+            .map_err(|error| conflict(error.to_string()))
     }
 
     pub fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
-        Ok(self.0.volume_usage()?)
+        Ok(self.store.volume_usage(self.runtime)?)
     }
 
     pub fn remove_staging_copy(self, name: &str) -> Result<(), HostError> {
-        Ok(self.0.volumes().remove_staging_copy(name)?)
+        Ok(self.store.moves().remove_staging_copy(name)?)
     }
 
     pub fn restore_points(self, name: &str) -> Vec<Point> {
-        self.0.volumes().restore_points(name)
+        self.store.standbys().restore_points(name)
     }
 
     pub fn restore_into(
@@ -165,8 +172,8 @@ impl<'a> VolumeData<'a> {
         new: &str,
         allows_damage: bool,
     ) -> Result<(), HostError> {
-        self.0
-            .volumes()
+        self.store
+            .standbys()
             .restore_into(name, point, new, allows_damage)
             .map_err(|error| conflict(error.to_string()))
     }
@@ -178,7 +185,7 @@ impl<'a> VolumeData<'a> {
         archive: &mut dyn Read,
         mode: ImportMode,
     ) -> Result<Result<bool, ArchiveError>, HostError> {
-        split_import_error(self.0.import_volume(name, archive, mode))
+        split_import_error(self.store.importer(self.runtime).import(name, archive, mode))
     }
 
     /// Merges an archive into a configuration bind. Returns the path of the files that it has set
@@ -189,28 +196,29 @@ impl<'a> VolumeData<'a> {
         archive: &mut dyn Read,
         baseline: Option<&Fingerprint>,
     ) -> Result<Result<Option<PathBuf>, ArchiveError>, HostError> {
-        split_import_error(self.0.merge_bind(name, archive, baseline))
+        split_import_error(self.store.importer(self.runtime).merge_bind(name, archive, baseline))
     }
 
     pub fn set_baseline(self, name: &str, baseline: Fingerprint) -> Result<(), HostError> {
-        Ok(self.0.volumes().set_baseline(name, Some(baseline))?)
+        Ok(self.store.volumes().baselines().set(name, Some(baseline))?)
     }
 
     /// Opens volumes for an export, and estimates the size of each archive.
     pub fn open(self, names: &[String]) -> Result<(Vec<u64>, Export<'static>), HostError> {
-        let open = |name: &String| Ok((name.clone(), self.0.volumes().open_content(name)?));
+        let open = |name: &String| Ok((name.clone(), self.store.volumes().open_content(name)?));
         let contents = names.iter().map(open).collect::<Result<Vec<_>, HostError>>()?;
         let sizes = contents.iter().map(|it| Backup::estimate(&it.1.path, &[])).collect();
         Ok((sizes, Export { contents, pause: None, snapshot: None }))
     }
 
     pub fn has_writers(self, name: &str) -> Result<bool, HostError> {
-        Ok(!self.0.running_writers(&[name.to_owned()])?.is_empty())
+        Ok(!self.runtime.running_writers(&[name.to_owned()])?.is_empty())
     }
 
     /// Lets `export` read a temporary copy of these volumes.
     pub fn take_snapshot(self, names: &[String], export: &mut Export<'a>) -> Result<(), String> {
-        let snapshot = self.0.snapshot(names).map_err(|error| error.to_string())?;
+        let snapshot =
+            self.store.snapshot(names, self.runtime).map_err(|error| error.to_string())?;
         export.snapshot = Some((names.to_vec(), snapshot));
         Ok(())
     }
@@ -221,7 +229,7 @@ impl<'a> VolumeData<'a> {
         names: &[String],
         export: &mut Export<'a>,
     ) -> Result<Vec<TaskId>, HostError> {
-        Ok(export.pause.insert(self.0.pause_writers(names)?).tasks().to_vec())
+        Ok(export.pause.insert(self.runtime.pause_writers(names)?).tasks().to_vec())
     }
 }
 

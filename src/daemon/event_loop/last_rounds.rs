@@ -25,7 +25,7 @@ impl EventLoop {
     pub(super) fn shut_down_host(&mut self, reply_tx: Responder<()>) {
         log::info!("the host is shutting down; notifying the swarm");
         self.stopping = Some(Exit::HostShutdown(reply_tx));
-        let data = self.host.runtime.volumes().data_with_standby();
+        let data = self.host.data_store.standbys().data_with_standby();
         if data.is_empty() || !self.start_last_rounds(data) {
             self.step(Input::Stop(ShutdownReason::HostShutdown));
         }
@@ -40,7 +40,7 @@ impl EventLoop {
         let run = move || {
             let deadline = Instant::now() + STOP_TIMEOUT;
             if smol::block_on(host.stop_containers(Some(&data), deadline)) {
-                host.runtime.volumes().mark_writers_stopped();
+                host.data_store.standbys().mark_writers_stopped();
             }
             match rpc.run_last_rounds(node, leaderless, deadline + ROUNDS_TIMEOUT) {
                 Ok(()) => log::info!("the standbys have the last writes to {data:?}"),

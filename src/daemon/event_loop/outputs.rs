@@ -37,7 +37,7 @@ impl EventLoop {
             Output::CancelMoveOperation(id) | Output::CancelStandbyOperation(id) => {
                 self.moves.cancel(id)
             }
-            Output::UseUnconfirmed(data) => self.host.runtime.volumes().permit_unconfirmed(data),
+            Output::UseUnconfirmed(data) => self.host.data_store.volumes().permit_unconfirmed(data),
             Output::ClusterEvents(events) => {
                 self.rpc.check_standby_images(manager);
                 self.host.event_log.publish(events);

@@ -139,7 +139,7 @@ impl EventLoop {
                 .map_or_else(|| self.identity.advertise.clone(), |it| it.to_string()),
             description: node_info::cached_description(
                 &self.host.info.description,
-                &self.host.runtime,
+                &self.host.data_store,
             ),
             state: Some(LocalState::new(worker, session.managers())),
             fence: worker.fence(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Wall;
-use skep_host::runtime::volume::Volumes;
+use skep_host::data::volume::Volumes;
 use skep_host::runtime::{ContainerInputs, ImageView};
 use skep_logic::template;
 use skep_model::image::digest::Digest;
@@ -62,7 +62,7 @@ impl ContainerDetails {
         let spec = apply_image(task.container_id(), spec, config);
         let volume_path = |mount: &Mount| {
             let MountKind::Volume { name, .. } = &mount.kind else { return None };
-            Some((name.clone(), host.runtime.volumes().get(name)?.mountpoint))
+            Some((name.clone(), host.data_store.volumes().get(name)?.mountpoint))
         };
         Self {
             volume_paths: spec.mounts.iter().filter_map(volume_path).collect(),

@@ -62,7 +62,7 @@ impl LocalWorker {
         let boot_id = clock::boot_id().or_fatal("cannot read the boot id")?;
         let runner = Arc::new(ActionRunner::new(host, boot_id));
         let now = host.clock.now();
-        let claims = host.runtime.volumes().load_claims(node, &host.data.node());
+        let claims = host.data_store.volumes().load_claims(node, &host.data.node());
         let RecoveredTasks { tasks, unrecorded, fence } = runner.recover_tasks(stored_task)?;
         let recorded: BTreeSet<TaskId> = tasks.iter().map(|it| it.task.id).collect();
         match host.net.retain(&(&recorded | &unrecorded)) {

@@ -174,11 +174,12 @@ impl ActionPool {
 
     /// Applies the claims to every later action, and persists them in the background.
     pub(crate) fn set_claims(&self, claims: skep_model::volume_copy::Claims) {
-        let runtime = Arc::clone(&self.steps.runtime);
-        if runtime.volumes().set_claims(claims) {
+        let volumes = Arc::clone(self.steps.data_store.volumes());
+        if volumes.set_claims(claims) {
+            let runtime = Arc::clone(&self.steps.runtime);
             smol::unblock(move || {
-                runtime.volumes().persist_claims();
-                runtime.set_superseded_aside();
+                volumes.persist_claims();
+                volumes.set_superseded_aside(&*runtime);
             })
             .detach();
         }

@@ -155,7 +155,7 @@ fn create_identity(
 ) -> Result<(Identity, Option<(Vault, UnlockKey)>), RequestError> {
     check_pools(
         &request.bootstrap,
-        &node_info::current_description(&host.info.description, &host.runtime).routes,
+        &node_info::current_description(&host.info.description, &host.data_store).routes,
     )?;
     let key = request.autolock.then(new_key).transpose()?;
     let identity = host.create_identity(request)?;

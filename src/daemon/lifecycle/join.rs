@@ -94,7 +94,7 @@ impl Host {
             availability: request.availability,
             // The manager's level is unknown. The first session sends the full description.
             description: wire::encode_description(
-                &node_info::current_description(&self.info.description, &self.runtime),
+                &node_info::current_description(&self.info.description, &self.data_store),
                 BASE_LEVEL,
             )
             .map_err(|err| RequestError::Host(err.to_string()))?,

@@ -203,6 +203,7 @@ fn start_rpc(
         advertise: identity.advertise.clone(),
         managers: config.managers.clone(),
         runtime: Arc::clone(&host.runtime),
+        data_store: Arc::clone(&host.data_store),
         stale_images: host.stale_images(),
         fetcher: Arc::clone(&host.fetcher),
         api_socket: host.proxy_config.exec_root.join(PEER_SOCKET),

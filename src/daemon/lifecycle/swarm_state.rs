@@ -129,7 +129,7 @@ impl Host {
         }
         self.net.teardown_all().or_fatal("cannot remove the network")?;
         self.runtime.purge();
-        self.runtime.volumes().forget_claims(&self.data.node());
+        self.data_store.volumes().forget_claims(&self.data.node());
         for dir in [self.data.raft(), self.data.tasks()] {
             empty_dir(&dir)?;
         }

@@ -89,7 +89,9 @@ pub(super) fn failure(node: NodeId, response: Result<Message, PassError>, data: 
 
 /// Serves one request on this node. The socket must be in blocking mode.
 pub(crate) fn serve(host: &Host, cluster: ClusterId, socket: &UnixStream) {
-    let Some(request) = host.runtime.serve_volume_transfer(socket, cluster) else { return };
+    let Some(request) = host.data_store.serve_transfer(socket, cluster, &*host.runtime) else {
+        return;
+    };
     let action = match request.operation {
         _ if is_bind(&request.volume) => return,
         Operation::Publish => "create",

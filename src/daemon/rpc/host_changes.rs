@@ -42,7 +42,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
 
 /// Reports changes of the named volumes in batches. An urgent change ends a batch immediately.
 pub(super) async fn watch_volumes(shared: Arc<Shared>) {
-    let index = shared.runtime.volumes().index();
+    let index = shared.data_store.volumes().index();
     loop {
         index.changed().await;
         shared.send_event(RpcEvent::HostChanged).await;

@@ -40,6 +40,7 @@ use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::sync::Mutex;
 use skep_base::time::Time;
+use skep_host::data::DataStore;
 use skep_host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox};
 use skep_host::pki::{Credentials, PkiError, Root};
 use skep_host::runtime::Runtime;
@@ -91,6 +92,7 @@ struct Shared {
     writing: smol::lock::Mutex<()>,
     forwarder: Forwarder,
     runtime: Arc<Runtime>,
+    data_store: Arc<DataStore>,
     stale_images: StaleImages,
     awaited_states: calls::local_state::AwaitedStates,
     images: images::ImageState,
@@ -126,6 +128,7 @@ pub(crate) struct RpcConfig {
     pub(crate) managers: Vec<ManagerAddress>,
     /// Serves other nodes' log and exec requests.
     pub(crate) runtime: Arc<Runtime>,
+    pub(crate) data_store: Arc<DataStore>,
     pub(crate) stale_images: StaleImages,
     pub(crate) fetcher: Arc<Fetcher>,
     /// Serves the API requests that managers forward.
@@ -160,6 +163,7 @@ impl Rpc {
             advertise,
             managers,
             runtime,
+            data_store,
             stale_images,
             fetcher,
             api_socket,
@@ -191,6 +195,7 @@ impl Rpc {
             credentials: Mutex::new(credentials),
             writing: smol::lock::Mutex::new(()),
             runtime,
+            data_store,
             stale_images,
             images: images::ImageState::new(fetcher),
             api_socket,

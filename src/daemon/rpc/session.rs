@@ -54,7 +54,7 @@ const REDIRECTS_MAX: usize = 4;
 /// Encodes the node's description for a new session. If it is too long, the leader rejects the
 /// session with an error.
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
-    let mut description = node_info::cached_description(&shared.description, &shared.runtime);
+    let mut description = node_info::cached_description(&shared.description, &shared.data_store);
     description.outbound_only = shared.directory.lock().outbound_only;
     shared.directory.lock().sent_description = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()

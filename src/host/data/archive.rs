@@ -18,13 +18,12 @@ use skep_model::service::Labels;
 use skep_model::volume::is_bind;
 use skep_os::disk::{Disk as _, HostDisk};
 
-use super::{
-    DATA_DIR, VolumeMetadata, Volumes, check_name, fill, has_options, is_empty, is_user,
-    remove_tree, to_wall,
-};
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::{Runtime, copyup};
+use super::error::{DataError, IoContext};
+use super::files::{is_empty, remove_tree, to_wall};
+use super::tasks::{Tasks, VolumeUser};
+use super::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, fill, has_options};
+use super::{DataStore, copyup};
+use crate::fs::{FileError, create_dir};
 
 /// The open data directory of a volume, or an open bind source, which may be a file.
 #[derive(Debug)]
@@ -52,7 +51,13 @@ pub enum ImportError {
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(transparent)]
-    Runtime(#[from] RuntimeError),
+    Data(#[from] DataError),
+}
+
+impl From<FileError> for ImportError {
+    fn from(error: FileError) -> Self {
+        Self::Data(error.into())
+    }
 }
 
 impl VolumeContent {
@@ -65,20 +70,16 @@ impl VolumeContent {
 }
 
 impl Volumes {
-    pub(in crate::runtime) fn data_dir(&self, name: &str) -> PathBuf {
-        self.root.join(name).join(DATA_DIR)
-    }
-
     /// Opens the content of a volume.
     ///
     /// # Errors
     /// If the volume does not exist or has driver options.
-    pub fn open_content(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+    pub fn open_content(&self, name: &str) -> Result<VolumeContent, DataError> {
         if is_bind(name) {
             return self.open_bind(name);
         }
         if self.get(name).is_none() {
-            return Err(RuntimeError::NoSuchVolume(name.to_owned()));
+            return Err(DataError::NoSuchVolume(name.to_owned()));
         }
         self.require_directory(name)?;
         fill::resume(&self.root.join(name))?;
@@ -86,7 +87,7 @@ impl Volumes {
         Ok(VolumeContent { directory: File::open(&path).context("open", &path)?, path })
     }
 
-    fn open_bind(&self, name: &str) -> Result<VolumeContent, RuntimeError> {
+    fn open_bind(&self, name: &str) -> Result<VolumeContent, DataError> {
         let state = match self.locate_data(name)? {
             (_, None) => "does not exist",
             _ if self.superseded_by(name).is_some() => "is outdated",
@@ -97,73 +98,54 @@ impl Volumes {
                 });
             }
         };
-        Err(RuntimeError::Volume(format!(
+        Err(DataError::Volume(format!(
             "{name:?} {state} on this node: 'skep volume ls --binds' on a manager shows where the \
              data of services is, and 'skep volume release' drops the claim on deleted data"
         )))
     }
 
-    fn require_directory(&self, name: &str) -> Result<(), RuntimeError> {
+    fn require_directory(&self, name: &str) -> Result<(), DataError> {
         if has_options(&self.root.join(name)) {
-            return Err(RuntimeError::Volume(format!(
+            return Err(DataError::Volume(format!(
                 "volume {name} has driver options, so its data is outside skep: use tar on the \
                  device that 'skep volume inspect {name}' shows"
             )));
         }
         self.require_disk(name)
     }
+}
 
-    /// Creates a complete, empty volume under the temporary path `staging`. An archive without an
-    /// entry for its root keeps the owner and mode of an existing volume.
-    fn stage(&self, name: &str, staging: &Path) -> Result<File, RuntimeError> {
-        let data = staging.join(DATA_DIR);
-        create_dir(staging, 0o700)?;
-        create_dir(&data, 0o755)?;
-        if self.get(name).is_some() {
-            copyup::copy_owner_and_mode(&self.data_dir(name), &data)?;
-        }
-        let created_us = to_wall(SystemTime::now()).0;
-        VolumeMetadata { labels: Labels::new(), created_us }.write(staging)?;
-        File::open(&data).context("open", &data)
-    }
+/// Imports archives into volumes and bind sources. `bind::import` has the steps for the latter.
+#[derive(Clone, Copy)]
+pub struct Importer<'a> {
+    pub(super) volumes: &'a Volumes,
+    pub(super) tasks: &'a dyn Tasks,
+}
 
-    /// Moves the staged content into place, and any previous content to `staging`. Returns whether
-    /// the volume is new.
-    fn publish_import(&self, name: &str, staging: &Path) -> Result<bool, RuntimeError> {
-        let (volume_dir, data) = (self.root.join(name), self.data_dir(name));
-        if !volume_dir.exists() {
-            fs::set_permissions(staging, fs::Permissions::from_mode(0o701))
-                .and_then(|()| fs::rename(staging, &volume_dir))
-                .context("create the volume", &volume_dir)?;
-            return HostDisk.sync_dir(&self.root).context("sync", &self.root).map(|()| true);
-        }
-        let staged = staging.join(DATA_DIR);
-        // Some file systems cannot exchange directories, but all can replace an empty one.
-        let replaced = if !data.exists() || is_empty(&data)? {
-            fs::rename(&staged, &data)
-        } else {
-            renameat_with(CWD, &staged, CWD, &data, RenameFlags::EXCHANGE).map_err(io::Error::from)
-        };
-        replaced.context("replace", &data)?;
-        HostDisk.sync_dir(&volume_dir).context("sync", &volume_dir).map(|()| false)
+impl_debug!(Importer<'_> { .. });
+
+impl DataStore {
+    /// Returns an importer that refuses to replace data which one of `tasks` uses.
+    pub fn importer<'a>(&'a self, tasks: &'a dyn Tasks) -> Importer<'a> {
+        Importer { volumes: &self.volumes, tasks }
     }
 }
 
-impl Runtime {
+impl Importer<'_> {
     /// Makes a tar archive, which may be compressed, the content of a volume. Returns whether it
     /// created the volume.
     ///
     /// # Errors
     /// If the volume is in use, is not empty and `mode` refuses that, or the archive cannot be
     /// extracted. The volume is then unchanged.
-    pub fn import_volume(
+    pub fn import(
         &self,
         name: &str,
         source: &mut dyn Read,
         mode: ImportMode,
     ) -> Result<bool, ImportError> {
         if is_bind(name) {
-            return self.volumes.import_bind(name, source, mode, self).map(|()| false);
+            return self.import_bind(name, source, mode, None).map(|_| false);
         }
         let may_replace = mode == ImportMode::Replace;
         check_name(name)?;
@@ -181,7 +163,7 @@ impl Runtime {
         source: &mut dyn Read,
         may_replace: bool,
     ) -> Result<bool, ImportError> {
-        let root = self.volumes.stage(name, staging)?;
+        let root = self.stage(name, staging)?;
         if !extract(source, root)?.has_root {
             fill::mark_default_root(staging);
         }
@@ -189,15 +171,53 @@ impl Runtime {
         // A task lists the volume and then takes this lock, before it mounts the data directory.
         let guard = self.volumes.lock.lock();
         self.check_import(name, may_replace)?;
-        let is_new = self.volumes.publish_import(name, staging)?;
+        let is_new = self.publish_import(name, staging)?;
         self.volumes.restamp_imported(name);
         drop(guard);
         self.volumes.persist_claims();
         Ok(is_new)
     }
 
+    /// Creates a complete, empty volume under the temporary path `staging`. An archive without an
+    /// entry for its root keeps the owner and mode of an existing volume.
+    fn stage(&self, name: &str, staging: &Path) -> Result<File, DataError> {
+        let data = staging.join(DATA_DIR);
+        create_dir(staging, 0o700)?;
+        create_dir(&data, 0o755)?;
+        if self.volumes.get(name).is_some() {
+            copyup::copy_owner_and_mode(&self.volumes.data_dir(name), &data)?;
+        }
+        let created_us = to_wall(SystemTime::now()).0;
+        VolumeMetadata { labels: Labels::new(), created_us }.write(staging)?;
+        File::open(&data).context("open", &data)
+    }
+
+    /// Moves the staged content into place, and any previous content to `staging`. Returns whether
+    /// the volume is new.
+    fn publish_import(&self, name: &str, staging: &Path) -> Result<bool, DataError> {
+        let (volume_dir, data) = (self.volumes.root.join(name), self.volumes.data_dir(name));
+        if !volume_dir.exists() {
+            fs::set_permissions(staging, fs::Permissions::from_mode(0o701))
+                .and_then(|()| fs::rename(staging, &volume_dir))
+                .context("create the volume", &volume_dir)?;
+            return HostDisk
+                .sync_dir(&self.volumes.root)
+                .context("sync", &self.volumes.root)
+                .map(|()| true);
+        }
+        let staged = staging.join(DATA_DIR);
+        // Some file systems cannot exchange directories, but all can replace an empty one.
+        let replaced = if !data.exists() || is_empty(&data)? {
+            fs::rename(&staged, &data)
+        } else {
+            renameat_with(CWD, &staged, CWD, &data, RenameFlags::EXCHANGE).map_err(io::Error::from)
+        };
+        replaced.context("replace", &data)?;
+        HostDisk.sync_dir(&volume_dir).context("sync", &volume_dir).map(|()| false)
+    }
+
     fn check_import(&self, name: &str, may_replace: bool) -> Result<(), ImportError> {
-        let volumes = &self.volumes;
+        let volumes = self.volumes;
         volumes.require_directory(name)?;
         if volumes.transfers.is_moving(name) {
             let text = format!("volume {name} is being moved: try again when the move has ended");
@@ -206,7 +226,8 @@ impl Runtime {
         if volumes.get(name).is_none() {
             return Ok(());
         }
-        if let Some((task, _)) = self.live_volume_users()?.iter().find(|it| is_user(it, name)) {
+        let users = self.tasks.live_volume_users()?;
+        if let Some(VolumeUser { task, .. }) = users.iter().find(|user| user.uses(name)) {
             return Err(ImportError::Conflict(format!(
                 "volume {name} is in use by task {task}: stop its container, or a swarm service with \
                  'skep service scale SERVICE=0', or import under another name"

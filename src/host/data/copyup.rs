@@ -19,12 +19,12 @@ use skep_archive::metadata::{
 use skep_archive::origin;
 use skep_archive::{descriptor_path, is_acl};
 
-use super::error::{IoContext, RuntimeError};
-use super::rootdir::RootDir;
+use super::error::{DataError, IoContext};
+use crate::fs::open_in_root;
 
 /// A source directory in an image.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(crate) struct Source {
     /// Keeps `path`, which is under `/proc/self/fd`, valid.
     _fd: OwnedFd,
     path: PathBuf,
@@ -32,8 +32,8 @@ pub(super) struct Source {
 
 impl Source {
     /// Returns `None` if the image has no directory at `target`.
-    pub(super) fn open(root: &RootDir, target: &Path) -> Result<Option<Self>, RuntimeError> {
-        match root.open_at(target, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
+    pub(crate) fn open(root: &dyn AsFd, target: &Path) -> Result<Option<Self>, DataError> {
+        match open_in_root(root, target, OFlag::O_RDONLY | OFlag::O_DIRECTORY) {
             Ok(fd) => {
                 let path = descriptor_path(&fd).join(".");
                 Ok(Some(Self { _fd: fd, path }))
@@ -43,17 +43,17 @@ impl Source {
         }
     }
 
-    pub(super) fn is_empty(&self) -> Result<bool, RuntimeError> {
+    pub(super) fn is_empty(&self) -> Result<bool, DataError> {
         Ok(fs::read_dir(&self.path).context("list", &self.path)?.next().is_none())
     }
 
     /// Copies the directory's owner, mode and attributes to `to`.
-    pub(super) fn copy_metadata(&self, to: &Path) -> Result<(), RuntimeError> {
+    pub(crate) fn copy_metadata(&self, to: &Path) -> Result<(), DataError> {
         copy_metadata(&self.path, to)
     }
 
     /// Copies the directory's contents recursively.
-    pub(super) fn copy_into(&self, to: &Path) -> Result<(), RuntimeError> {
+    pub(super) fn copy_into(&self, to: &Path) -> Result<(), DataError> {
         let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
         let mut directories = vec![(self.path.clone(), to.to_owned())];
         let mut visited = 0;
@@ -87,7 +87,7 @@ impl Source {
     }
 }
 
-fn copy_entry(source: &Path, copy: &Path, meta: &fs::Metadata) -> Result<(), RuntimeError> {
+fn copy_entry(source: &Path, copy: &Path, meta: &fs::Metadata) -> Result<(), DataError> {
     let kind = meta.file_type();
     if kind.is_dir() {
         fs::create_dir(copy).context("create the directory", copy)?;
@@ -105,19 +105,19 @@ fn copy_entry(source: &Path, copy: &Path, meta: &fs::Metadata) -> Result<(), Run
 
 /// Copies the owner, mode, ACLs, capabilities and user attributes of a directory. Follows both
 /// paths, because the user may have replaced the root of a volume with a symlink.
-pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+pub(super) fn copy_metadata(from: &Path, to: &Path) -> Result<(), DataError> {
     copy_metadata_with(&from.join("."), &to.join("."), is_portable_xattr, None)
 }
 
 /// Copies the owner and mode of directory `from` to `to`, with the ACLs that the mode summarizes.
 /// `to` also gets the origin, because it stands for the same data.
-pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+pub(super) fn copy_owner_and_mode(from: &Path, to: &Path) -> Result<(), DataError> {
     origin::set(to, &origin::get(from)).context("set the origin of", to)?;
     copy_metadata_with(&from.join("."), &to.join("."), is_acl, None)
 }
 
 /// Like [`copy_owner_and_mode`], for any kind of file. Follows neither path if it is a symlink.
-pub(super) fn copy_access(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+pub(super) fn copy_access(from: &Path, to: &Path) -> Result<(), DataError> {
     copy_metadata_with(from, to, is_acl, None)
 }
 
@@ -126,7 +126,7 @@ fn copy_metadata_with(
     to: &Path,
     is_copied: fn(&[u8]) -> bool,
     mtime: Option<(i64, u32)>,
-) -> Result<(), RuntimeError> {
+) -> Result<(), DataError> {
     let source = open(from)?;
     let meta = source.metadata().context("inspect", from)?;
     let metadata = Metadata {
@@ -142,19 +142,19 @@ fn copy_metadata_with(
     Ok(())
 }
 
-fn open(path: &Path) -> Result<File, RuntimeError> {
+fn open(path: &Path) -> Result<File, DataError> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     nix::fcntl::open(path, flags, Mode::empty()).map(File::from).context("open", path)
 }
 
 /// Whether a directory still has the owner and mode with which skep creates it.
-pub(super) fn has_default_permissions(directory: &Path) -> Result<bool, RuntimeError> {
+pub(crate) fn has_default_permissions(directory: &Path) -> Result<bool, DataError> {
     let meta = fs::metadata(directory).context("inspect", directory)?;
     Ok((meta.uid(), meta.gid(), meta.mode() & 0o7777) == (0, 0, 0o755))
 }
 
 /// Makes the whole file system that holds `directory` durable.
-pub(super) fn sync(directory: &Path) -> Result<(), RuntimeError> {
+pub(super) fn sync(directory: &Path) -> Result<(), DataError> {
     let fd = File::open(directory).context("open", directory)?;
     nix::unistd::syncfs(fd).context("sync", directory)
 }

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 
-use super::error::{IoContext, RuntimeError};
+use super::error::{DataError, IoContext};
 
 /// How long a call may take before it counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,20 +24,18 @@ static FINISHED: Condvar = Condvar::new();
 pub(super) fn run<T: Send + 'static>(
     path: &Path,
     description: &str,
-    call: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
-) -> Result<T, RuntimeError> {
+    call: impl FnOnce() -> Result<T, DataError> + Send + 'static,
+) -> Result<T, DataError> {
     run_within(TIMEOUT, path, call)?.ok_or_else(|| {
-        RuntimeError::Unavailable(format!(
-            "{description} does not respond: check its server or disk"
-        ))
+        DataError::Unavailable(format!("{description} does not respond: check its server or disk"))
     })
 }
 
 /// Like [`run`], for a host path that the user has named.
-pub(super) fn access<T: Send + 'static>(
+pub(crate) fn access<T: Send + 'static>(
     name: &str,
-    call: impl FnOnce(&Path) -> Result<T, RuntimeError> + Send + 'static,
-) -> Result<T, RuntimeError> {
+    call: impl FnOnce(&Path) -> Result<T, DataError> + Send + 'static,
+) -> Result<T, DataError> {
     let path = PathBuf::from(name);
     run(Path::new(name), &format!("the file system of {name}"), move || call(&path))
 }
@@ -55,8 +53,8 @@ pub(super) fn probe(path: &Path) -> nix::Result<()> {
 fn run_within<T: Send + 'static>(
     timeout: Duration,
     path: &Path,
-    call: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
-) -> Result<Option<T>, RuntimeError> {
+    call: impl FnOnce() -> Result<T, DataError> + Send + 'static,
+) -> Result<Option<T>, DataError> {
     let Some(guard) = PathGuard::acquire(path, timeout) else { return Ok(None) };
     let (sender, result) = mpsc::sync_channel(1);
     let work = move || {

@@ -7,11 +7,12 @@ use std::time::Duration;
 use skep_transfer::rounds::{Applier, Index, Source, Tree, links};
 use skep_transfer::{PassError, Space, Usage};
 
-use super::remove_tree;
+use super::DataStore;
+use super::error::IoContext;
+use super::files::remove_tree;
+use super::tasks::Tasks;
+use crate::fs::create_dir;
 use crate::images::Limits;
-use crate::runtime::Runtime;
-use crate::runtime::error::IoContext;
-use crate::runtime::overlay::create_dir;
 
 /// A longer pause fails the snapshot. The watchdog would end it soon afterwards.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -20,8 +21,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub struct Snapshot(PathBuf);
 
-impl Runtime {
-    pub fn snapshot(&self, names: &[String]) -> Result<Snapshot, PassError> {
+impl DataStore {
+    /// Copies these volumes and bind sources, and pauses their writers for the last changes.
+    pub fn snapshot(&self, names: &[String], tasks: &dyn Tasks) -> Result<Snapshot, PassError> {
         let (snapshot, root) = (Snapshot(self.volumes.trash_path()), &self.volumes.root);
         let (mut tree, mut copy, mut bytes) = (Tree::default(), Tree::default(), 0_u64);
         for name in names {
@@ -38,7 +40,7 @@ impl Runtime {
             space.ok_or_else(|| PassError::Failed("the data root lacks the space".to_owned()))?;
         tree.check_suitable()?;
         create_dir(&snapshot.0, 0o700)?;
-        let while_paused = &|work: &mut dyn FnMut()| self.while_paused(names, work);
+        let while_paused = &|work: &mut dyn FnMut()| tasks.while_paused(names, work);
         let source = Source { tree: &tree, while_paused, pause_max: PAUSE_MAX, spool_dir: root };
         source.run(&mut Index::new()?, &mut Applier::new(&copy, space))?;
         links::join(&copy)?;

@@ -1,4 +1,5 @@
-//! Reports what this node has at a host path or in a volume, so that a client can choose a node.
+//! Reports what this node has at a host path or in a volume, so that a client can choose a node,
+//! and which volumes are in use.
 
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
@@ -6,17 +7,21 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use skep_base::collections::BTreeSet;
 use skep_base::time::Wall;
 use skep_model::engine::volume::KIND_BROKEN_LINK;
 use skep_model::engine::volume::{
     DataSize, DataStamp, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
 };
+use skep_model::local_volume::{Volume, VolumeUsage};
 use skep_model::volume::is_bind;
 use skep_os::mount_table;
 
-use super::error::{IoContext, RuntimeError};
-use super::mounts::require_mounted;
-use super::{Runtime, data_version, fs_timeout};
+use super::error::{DataError, IoContext};
+use super::files::require_mounted;
+use super::tasks::Tasks;
+use super::{DataStore, fs_timeout, version};
+use crate::fs::size::total_bytes;
 
 /// How long files are measured. The result is then marked as partial.
 const MEASURE_TIME_MAX: Duration = Duration::from_secs(2);
@@ -40,18 +45,41 @@ const NETWORK_TYPES: [&str; 12] = [
     "smb3",
 ];
 
-impl Runtime {
+impl DataStore {
+    /// The names of the volumes that no task uses.
+    ///
+    /// # Errors
+    /// When volumes or tasks cannot be listed.
+    pub fn unused_volumes(&self, tasks: &dyn Tasks) -> Result<BTreeSet<String>, DataError> {
+        let users = tasks.volume_users()?;
+        let mut names: BTreeSet<_> =
+            self.volumes.list()?.into_iter().map(|volume| volume.name).collect();
+        names.retain(|name| !users.iter().any(|user| user.uses(name)));
+        Ok(names)
+    }
+
+    /// Measures every volume.
+    pub fn volume_usage(&self, tasks: &dyn Tasks) -> Result<Vec<VolumeUsage>, DataError> {
+        let users = tasks.volume_users()?;
+        let measure = |volume: Volume| VolumeUsage {
+            bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),
+            tasks: users.iter().filter(|user| user.uses(&volume.name)).count() as u64,
+            volume,
+        };
+        Ok(self.volumes.list()?.into_iter().map(measure).collect())
+    }
+
     /// The status of a volume, or of a host path if `name` is one.
     ///
     /// # Errors
     /// If the file system does not respond, is not mounted yet, or cannot be read.
-    pub fn data_status(
+    pub fn status(
         &self,
         name: &str,
         measure: bool,
         with_version: bool,
-    ) -> Result<DataStatus, RuntimeError> {
-        let standby_space = if measure { self.volumes.standby_space()? } else { 0 };
+    ) -> Result<DataStatus, DataError> {
+        let standby_space = if measure { self.standbys.standby_space()? } else { 0 };
         let free_space = (measure && !is_bind(name))
             .then(|| find_free_space(&self.volumes.data_dir(name)))
             .flatten();
@@ -68,12 +96,12 @@ impl Runtime {
         };
         let description = format!("the file system of {name}");
         let is_host_path = is_bind(name);
-        let baseline = with_version.then(|| self.volumes.baseline(name)).flatten();
+        let baseline = with_version.then(|| self.volumes.baselines.get(name)).flatten();
         let stamp = is_host_path.then(|| DataStamp::find(&self.volumes.index().binds(), name));
-        let replaced_edits = self.volumes.replaced_edits(name);
+        let replaced_edits = self.volumes.replaced_edits.get(name, self.volumes.index.stamp(name));
         fs_timeout::run(&path.clone(), &description, move || {
             let status = DataStatus { stamp, ..inspect(&path, measure)? };
-            let version = with_version.then(|| data_version::read(&path)).flatten();
+            let version = with_version.then(|| version::read(&path)).flatten();
             let free_space = measure.then(|| find_free_space(&path)).flatten();
             let real_path = Some(skep_archive::mounts::resolve(&path))
                 .filter(|real| is_host_path && *real != path);
@@ -97,7 +125,7 @@ fn find_free_space(path: &Path) -> Option<FreeSpace> {
     Some(FreeSpace { device, bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
-pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, RuntimeError> {
+pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, DataError> {
     require_mounted(path)?;
     let metadata = match fs::metadata(path) {
         Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => None,

@@ -12,7 +12,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::edits::DIRECTORY;
 use skep_model::engine::volume::DataVersion;
 
-use super::volume::to_wall;
+use super::files::to_wall;
 
 /// A path with more bytes or entries has no version.
 const BYTES_MAX: u64 = 16 << 20;

@@ -8,7 +8,7 @@ use skep_base::collections::BTreeSet;
 
 /// The total length of the files below `root`, as Docker counts it: without directories, and each
 /// hard-linked file once. Follows no symbolic link, and skips what it cannot read.
-pub(in crate::runtime) fn total_bytes(root: &Path) -> u64 {
+pub(crate) fn total_bytes(root: &Path) -> u64 {
     let (mut bytes, mut linked, mut pending) = (0u64, BTreeSet::new(), Vec::new());
     pending.extend(fs::symlink_metadata(root).is_ok_and(|it| it.is_dir()).then(|| root.to_owned()));
     while let Some(directory) = pending.pop() {

@@ -10,7 +10,7 @@ use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::encoding::wire::{Frame, Kind};
 use skep_os::disk::state_file::{self, StateFileError};
 
-use crate::runtime::volume::has_options;
+use crate::data::volume::has_options;
 
 const FILE: &str = "feature-level";
 

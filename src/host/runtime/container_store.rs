@@ -16,7 +16,7 @@ use skep_os::tree::remove_tree;
 
 use super::Runtime;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
-use super::overlay::create_dir;
+use crate::fs::create_dir;
 
 const LINK: &str = "container";
 

@@ -1,16 +1,13 @@
-//! Measures the writable layers of containers and the volumes, and frees the layers of containers
-//! that have exited.
+//! Measures the writable layers of containers, and frees those of containers that have exited.
 
 use std::path::Path;
 
 use skep_base::id::TaskId;
-use skep_model::local_volume::{Volume, VolumeUsage};
 use skep_os::tree::remove_tree;
 
 use super::error::{IoContext, RuntimeError};
-use super::volume::is_user;
-use super::volume::size::total_bytes;
 use super::{Runtime, standard_files};
+use crate::fs::size::total_bytes;
 
 impl Runtime {
     /// The size of the files that the container has created or changed.
@@ -28,17 +25,6 @@ impl Runtime {
         let Ok(upper) = paths.upper().canonicalize() else { return Ok(0) };
         let bytes = layer_bytes(&upper);
         remove_tree(&upper).context("remove", &upper).map(|()| bytes)
-    }
-
-    /// Measures every volume.
-    pub fn volume_usage(&self) -> Result<Vec<VolumeUsage>, RuntimeError> {
-        let users = self.volume_users()?;
-        let measure = |volume: Volume| VolumeUsage {
-            bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),
-            tasks: users.iter().filter(|user| is_user(user, &volume.name)).count() as u64,
-            volume,
-        };
-        Ok(self.volumes.list()?.into_iter().map(measure).collect())
     }
 }
 

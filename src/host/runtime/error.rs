@@ -6,7 +6,9 @@ use std::time::Duration;
 
 pub(super) use skep_base::io_error::ignore_not_found;
 use skep_model::host_error::{ErrorKind, HostError};
-use skep_model::volume::argument;
+
+use crate::data::error::DataError;
+use crate::fs::FileError;
 
 /// How to get a newer runc. A distribution's own package may never reach a fixed release.
 pub(super) fn runc_advice() -> &'static str {
@@ -26,9 +28,11 @@ fn advice_for(machine: &str) -> &'static str {
 /// A container runtime error.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// A file operation.
-    #[error("cannot {operation} {path:?}")]
-    File { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    File(#[from] FileError),
+    /// A volume or bind source cannot be used.
+    #[error(transparent)]
+    Data(#[from] DataError),
     /// A system call without a path.
     #[error("cannot {operation}")]
     System { operation: &'static str, source: nix::errno::Errno },
@@ -58,28 +62,9 @@ pub enum RuntimeError {
     /// The spec is invalid or unsupported on this node.
     #[error("{0}")]
     Spec(String),
-    /// A volume's name, options or state.
-    #[error("{0}")]
-    Volume(String),
-    #[error("get {0}: no such volume")]
-    NoSuchVolume(String),
-    /// A task or a move uses the volume.
-    #[error("{0}")]
-    VolumeInUse(String),
-    /// A file system or its server is unreachable or does not respond.
+    /// The container cannot be used now, for example because it is paused.
     #[error("{0}")]
     Unavailable(String),
-    /// The source of a mount is below a mount point in fstab that is not mounted.
-    #[error("waiting for {} to be mounted: it is in /etc/fstab and holds {}. Connect its disk, and run 'mount {}' on that node", .point.display(), .path.display(), argument(&.point.to_string_lossy()))]
-    NotMounted {
-        /// The mount point.
-        point: PathBuf,
-        /// The source.
-        path: PathBuf,
-    },
-    /// A claimed volume or bind source is missing or outdated.
-    #[error("{}", .mismatch.explain(.name, "this node"))]
-    WrongData { name: String, mismatch: skep_model::volume_copy::Mismatch },
     /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
@@ -89,12 +74,8 @@ impl From<RuntimeError> for HostError {
     fn from(error: RuntimeError) -> Self {
         let text = skep_base::error_chain::format(&error);
         let kind = match &error {
-            RuntimeError::NoSuchVolume(_) => ErrorKind::NotFound,
-            RuntimeError::VolumeInUse(_) => ErrorKind::Conflict,
-            RuntimeError::Volume(_) => ErrorKind::Invalid,
-            RuntimeError::File { source, .. } if source.kind() == io::ErrorKind::StorageFull => {
-                ErrorKind::NoSpace
-            }
+            RuntimeError::File(error) => error.kind(),
+            RuntimeError::Data(error) => error.kind(),
             _ => ErrorKind::Internal,
         };
         Self { kind, message: text }
@@ -107,34 +88,17 @@ impl RuntimeError {
     #[must_use]
     pub fn is_temporary(&self) -> bool {
         match self {
-            Self::File { source, .. } => matches!(
-                source.raw_os_error(),
-                Some(
-                    nix::libc::ENOSPC
-                        | nix::libc::EDQUOT
-                        | nix::libc::ENOMEM
-                        | nix::libc::EAGAIN
-                        | nix::libc::EMFILE
-                        | nix::libc::ENFILE
-                        | nix::libc::EBUSY
-                )
-            ),
-            Self::System { .. }
-            | Self::Timeout { .. }
-            | Self::Shim(_)
-            | Self::Unavailable(_)
-            | Self::NotMounted { .. } => true,
+            Self::File(error) => error.is_temporary(),
+            Self::Data(error) => error.is_temporary(),
+            Self::System { .. } | Self::Timeout { .. } | Self::Shim(_) | Self::Unavailable(_) => {
+                true
+            }
             Self::Runc(text) => {
                 text.contains("no space left") || text.contains("cannot allocate memory")
             }
-            Self::NoRunc { .. }
-            | Self::OldRunc { .. }
-            | Self::Mount { .. }
-            | Self::WrongData { .. }
-            | Self::Spec(_)
-            | Self::NoSuchVolume(_)
-            | Self::VolumeInUse(_)
-            | Self::Volume(_) => false,
+            Self::NoRunc { .. } | Self::OldRunc { .. } | Self::Mount { .. } | Self::Spec(_) => {
+                false
+            }
         }
     }
 
@@ -152,7 +116,7 @@ pub(super) trait IoContext<T> {
 
 impl<T> IoContext<T> for io::Result<T> {
     fn context(self, operation: &'static str, path: impl Into<PathBuf>) -> Result<T, RuntimeError> {
-        self.map_err(|source| RuntimeError::File { operation, path: path.into(), source })
+        self.map_err(|source| FileError::new(operation, path, source).into())
     }
 }
 

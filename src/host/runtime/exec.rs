@@ -26,9 +26,9 @@ use skep_model::protocol::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
 use skep_os::entropy;
 
 use super::error::{IoContext, RuntimeError};
-use super::overlay::create_dir;
 use super::rootdir::RootDir;
 use super::{Runtime, bundle, caps, prepare};
+use crate::fs::create_dir;
 
 /// Timeout for `runc exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
@@ -151,9 +151,9 @@ impl Runtime {
         let process = self.exec_process(request, &paths.exec.join("bundle"), &paths.root())?;
         let number = entropy::u128().context("generate an exec ID in", &paths.exec)?;
         let parent_dir = paths.exec.join("exec");
-        create_dir(&parent_dir, 0o700)?;
+        create_dir(&parent_dir, 0o700).map_err(RuntimeError::from)?;
         let dir = parent_dir.join(format!("{number:032x}"));
-        create_dir(&dir, 0o700)?;
+        create_dir(&dir, 0o700).map_err(RuntimeError::from)?;
         let path = dir.join(PROCESS_FILE);
         std::fs::write(&path, process.to_string()).context("write", &path)?;
         let started = self.start_exec(request, &dir);

@@ -14,7 +14,7 @@ use skep_model::protocol::delivery::TaskFile;
 
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
-use super::overlay::{create_dir, unmount};
+use crate::fs::{create_dir, unmount};
 
 /// Writes `files` to a new tmpfs at `dir`, and returns their mounts.
 pub(super) fn write(dir: &Path, files: &[TaskFile]) -> Result<Vec<BindMount>, RuntimeError> {

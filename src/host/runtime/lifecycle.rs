@@ -13,6 +13,7 @@ use super::error::{IoContext, RuntimeError};
 use super::orphan::{self, Orphan};
 use super::shim_client::{ShimClient, ShimResponse, is_final};
 use super::{Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths};
+use crate::data::volume;
 
 /// Timeout for querying a shim's state for display.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
@@ -43,8 +44,8 @@ impl Runtime {
             return self.exited_or_missing(task).map(Some);
         };
         // A volume may have been lost, or fenced by a move, since `prepare`.
-        let volumes = super::volume::read_list(&paths.volumes())?;
-        self.volumes.check_transfers(task, &volumes)?;
+        let volumes = volume::read_list(&paths.volumes())?;
+        self.volumes.transfers().admit_task(task, &volumes)?;
         self.volumes.check_claims(&volumes)?;
         client.hello()?;
         // A shim that does not report its state will not complete the start either.

@@ -2,7 +2,7 @@
 //! Drives `runc`. Each container has a shim (`skep shim`) that outlives the daemon.
 //!
 //! The worker decides when to start, stop or give up. Networking is set up elsewhere and passed in
-//! as a namespace path.
+//! as a namespace path. `data` owns the volumes and bind sources that containers mount.
 //!
 //! **Paths.** `exec-root/tasks/ID` holds what need not survive a reboot: lock, socket, bundle,
 //! mount point. `data-root/tasks/ID` holds the writable layer, the log and the exit record, or
@@ -13,8 +13,8 @@
 //! except to populate a new volume.
 //!
 //! **Threads.** All calls block and may be made from any thread, but only one at a time per task.
-//! The `containers` thread waits for all container exits. Calls that may hang (`fs_timeout`) and
-//! containers without a shim (`orphan`) get temporary threads.
+//! The `containers` thread waits for all container exits. Containers without a shim (`orphan`) get
+//! temporary threads.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -34,9 +34,6 @@ mod caps;
 pub(crate) mod cgroup;
 pub mod container_fs;
 mod container_store;
-mod copyup;
-mod data_status;
-mod data_version;
 pub(crate) mod devices;
 mod discovery;
 mod disk_usage;
@@ -44,7 +41,6 @@ mod error;
 mod etc_files;
 pub mod exec;
 mod files;
-mod fs_timeout;
 pub(crate) mod inputs;
 mod lease;
 mod lifecycle;
@@ -68,8 +64,7 @@ mod standard_files;
 mod stopped_fs;
 mod subpath;
 mod user;
-pub mod volume;
-mod volume_transfer;
+mod volume_users;
 mod watch;
 
 use cgroup::Cgroups;
@@ -78,10 +73,11 @@ pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
 pub use probe::ProbeResult;
 use runc::Runc;
-use volume::{Mounter, Volumes};
 use watch::Watcher;
 
 pub use self::prepare::check_task_spec;
+use crate::data::volume::Volumes;
+use crate::fs::create_dir;
 
 /// Timeout after which the shim kills `runc create`. Slow SD cards can stall for many seconds.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -163,7 +159,7 @@ pub struct Runtime {
     config: RuntimeConfig,
     runc: Runc,
     cgroups: Cgroups,
-    volumes: Volumes,
+    volumes: Arc<Volumes>,
     /// The daemon's capability bounding set.
     capabilities: u64,
     apparmor: apparmor::DefaultProfile,
@@ -261,23 +257,21 @@ impl TaskPaths {
 
 impl Runtime {
     /// Checks runc and the host, and creates the directories. [`events`](Self::events) then reports
-    /// the exit of every container that is created or found.
+    /// the exit of every container that is created or found. Containers get their volumes and bind
+    /// sources from `volumes`.
     ///
     /// # Errors
     /// When runc is missing or too old, there are no cgroups, or the roots cannot be written.
-    pub fn open(config: RuntimeConfig) -> Result<Self, RuntimeError> {
+    pub fn open(config: RuntimeConfig, volumes: Arc<Volumes>) -> Result<Self, RuntimeError> {
         let runc = Runc::open(&config.runc, &config.exec_root.join("runc"))?;
         if let Some(warning) = runc.version.warning() {
             log::warn!("{warning}");
         }
         let cgroups = Cgroups::detect(&config.cgroup_parent)?;
         for root in [&config.data_root, &config.exec_root] {
-            overlay::create_dir(&root.join("tasks"), 0o711)?;
+            create_dir(&root.join("tasks"), 0o711)?;
         }
         discovery::clear_previous_boot(&config)?;
-        let mounter =
-            Mounter { data_root: config.data_root.clone(), exec_root: config.exec_root.clone() };
-        let volumes = Volumes::open(config.data_root.join("volumes"), mounter)?;
         let status =
             std::fs::read_to_string("/proc/self/status").context("read", "/proc/self/status")?;
         let lease = lease::Lease::open(&config.exec_root)?;
@@ -314,11 +308,6 @@ impl Runtime {
     #[must_use]
     pub const fn cgroups(&self) -> &Cgroups {
         &self.cgroups
-    }
-
-    #[must_use]
-    pub const fn volumes(&self) -> &Volumes {
-        &self.volumes
     }
 
     /// The channel of container exits.
@@ -363,7 +352,7 @@ fn has_shim(paths: &TaskPaths) -> Result<bool, RuntimeError> {
     }
     match try_lock(&paths.lock()) {
         Ok(lock) => Ok(lock.is_none()),
-        Err(RuntimeError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+        Err(RuntimeError::File(error)) if error.source.kind() == io::ErrorKind::NotFound => {
             Ok(false)
         }
         Err(err) => Err(err),

@@ -1,6 +1,5 @@
 //! Validates the user's mounts against this host and converts them to OCI bundle mounts.
 
-use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -14,11 +13,12 @@ use skep_model::service::{Labels, Mount, MountKind, Propagation};
 
 use super::api_mounts::ApiMounts;
 use super::error::{IoContext, RuntimeError};
-use super::fs_timeout;
 use super::inputs::ContainerInputs;
 use super::rootdir::RootDir;
 use super::subpath::Subpath;
-use super::volume::Volumes;
+use crate::data::bind;
+use crate::data::volume::Volumes;
+use crate::fs::normalize_target;
 
 /// One mount of the bundle besides Docker's defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,12 +79,6 @@ pub(super) fn root_propagation(mounts: &[BindMount]) -> Option<&'static str> {
         }
     }
     slave
-}
-
-/// `target` with single slashes and none at the end.
-pub(super) fn normalize_target(target: &str) -> String {
-    let parts: Vec<&str> = target.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
-    format!("/{}", parts.join("/"))
 }
 
 fn invalid(kind: &'static str, reason: impl Into<String>) -> RuntimeError {
@@ -247,36 +241,13 @@ pub(super) fn supports_rro() -> bool {
     result == 0 || Errno::last() != Errno::ENOSYS
 }
 
-/// Fails with [`RuntimeError::NotMounted`] if `path` is on a file system in fstab that is missing.
-pub(super) fn require_mounted(path: &Path) -> Result<(), RuntimeError> {
-    match skep_archive::mounts::missing_mount(path).context("read the mount tables for", path)? {
-        Some(point) => Err(RuntimeError::NotMounted { point, path: path.to_owned() }),
-        None => Ok(()),
-    }
-}
-
 /// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
 fn prepare_source(source: &str, create: bool) -> Result<(), RuntimeError> {
     if !source.starts_with('/') {
         let reason = format!("invalid mount path: '{source}' mount path must be absolute");
         return Err(invalid("bind", reason));
     }
-    let path = PathBuf::from(source);
-    fs_timeout::run(Path::new(source), &format!("the file system of {source}"), move || {
-        require_mounted(&path)?;
-        if create && !path.exists() {
-            let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(&path);
-            created.context("create the bind source", &path)?;
-        }
-        match fs_timeout::probe(&path) {
-            Ok(()) => Ok(()),
-            Err(Errno::ENOENT) => {
-                let reason = format!("bind source path does not exist: {}", path.display());
-                Err(invalid("bind", reason))
-            }
-            Err(errno) => Err(errno).context("inspect the bind source", &path),
-        }
-    })
+    Ok(bind::prepare_source(source, create)?)
 }
 
 fn bind_mount(

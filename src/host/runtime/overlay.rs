@@ -3,20 +3,18 @@
 //! Layers are mounted through short symlinks in the task's directory. This keeps the option string
 //! well below the kernel's one-page limit and avoids escaping paths.
 
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
+use crate::fs::create_dir;
 
 /// Layers of an image; Docker's limit is 127.
 const LAYERS_MAX: usize = 250;
-
-/// Maximum number of stacked mounts removed from one mount point. Only a few ever exist.
-const STACKED_MAX: usize = 16;
 
 /// Mounts the overlay at `target` unless it is already a mount point. `links` is the directory for
 /// the symlinks. Creates `upper` and `work` if missing.
@@ -56,15 +54,6 @@ pub(super) fn mount_root(
     mount_in(links, target, &options)
 }
 
-/// Creates a directory unless it exists.
-pub(super) fn create_dir(dir: &Path, mode: u32) -> Result<(), RuntimeError> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(mode)
-        .create(dir)
-        .context("create the directory", dir)
-}
-
 fn link(target: &Path, path: &Path) -> Result<(), RuntimeError> {
     ignore_not_found(std::fs::remove_file(path)).context("remove", path)?;
     symlink(target, path).context("create the symlink", path)
@@ -92,17 +81,4 @@ pub(super) fn is_mounted(path: &Path) -> Result<bool, RuntimeError> {
     let metadata = std::fs::symlink_metadata(path).context("inspect", path)?;
     let parent_metadata = std::fs::symlink_metadata(parent).context("inspect", parent)?;
     Ok(metadata.dev() != parent_metadata.dev())
-}
-
-/// Unmounts everything at `path`. Succeeds if nothing is mounted.
-pub(super) fn unmount(path: &Path) -> Result<(), RuntimeError> {
-    for _ in 0..STACKED_MAX {
-        match umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
-            Ok(()) => {}
-            // Not a mount point, or not there.
-            Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(err) => return Err(err).context("unmount", path),
-        }
-    }
-    Ok(())
 }

@@ -27,9 +27,11 @@ use skep_base::id::TaskId;
 use skep_base::sync::Mutex;
 use skep_model::volume::is_bind;
 
+use super::Runtime;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
-use super::{Runtime, volume};
+use crate::data::tasks::Mounts;
+use crate::data::volume;
 
 /// How long containers stay paused without a call of [`Pause::renew`].
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,17 +66,6 @@ struct Target {
 struct Frozen {
     watchdog: Watchdog,
     holders: BTreeSet<u64>,
-}
-
-/// The mounts through which a task counts as a writer of a bind source.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mounts {
-    /// Writable mounts of the path, or of a path inside it.
-    Writable,
-    /// Also writable mounts of a directory above it.
-    WithParents,
-    /// Also read-only mounts, but not those of a directory above it.
-    WithReadOnly,
 }
 
 /// Keeps the writers of a volume paused until it is dropped.

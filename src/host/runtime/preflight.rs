@@ -11,6 +11,7 @@ use skep_os::tree;
 use super::error::{IoContext, RuntimeError};
 use super::overlay;
 use super::runc::{Runc, RuncVersion};
+use crate::fs::create_dir;
 
 /// The version of the program runc that a daemon would use.
 ///
@@ -28,7 +29,7 @@ pub(crate) fn runc_version() -> Result<RuncVersion, RuntimeError> {
 pub(crate) fn try_overlay(directory: &Path) -> Result<(), RuntimeError> {
     let scratch = directory.join(format!(".skep-trial-{}", std::process::id()));
     let lower = scratch.join("lower");
-    let mounted = overlay::create_dir(&lower, 0o700).and_then(|()| {
+    let mounted = create_dir(&lower, 0o700).map_err(RuntimeError::from).and_then(|()| {
         thread::scope(|scope| {
             let thread = thread::Builder::new().spawn_scoped(scope, || mount_at(&scratch, &lower));
             let thread = thread.context("start a thread to mount", &scratch)?;

@@ -21,14 +21,15 @@ use super::cgroup::CgroupVersion;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::inputs::ContainerInputs;
 use super::mounts::{self, BindMount};
-use super::overlay::{create_dir, mount_root};
+use super::overlay::mount_root;
 use super::rootdir::RootDir;
 use super::shim_client::ShimClient;
-use super::volume::{self, Volumes};
 use super::{
     CREATE_TIMEOUT, Runtime, SHIM_TIMEOUT, START_TIMEOUT, TaskPaths, caps, has_shim, signals,
     try_lock, user,
 };
+use crate::data::volume::{self, Volumes};
+use crate::fs::create_dir;
 
 /// The longest `passwd` or `group` of an image that is read.
 const PASSWD_BYTES_MAX: u64 = 4 << 20;
@@ -65,7 +66,7 @@ impl Runtime {
         }
         hit(Point::ContainerFolders);
         volume::write_list(&paths.volumes(), &volumes)?;
-        self.volumes.check_transfers(task, &volumes)?;
+        self.volumes.transfers().admit_task(task, &volumes)?;
         let api = self.api_mounts(&paths);
         let (mut mounts, copy_ups) = mounts::user_mounts(
             inputs,

@@ -4,7 +4,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Instant;
 
 use nix::unistd::Pid;
-use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_base::shim_wire::Request;
 use skep_os::disk::{Disk as _, HostDisk, is_full};
@@ -13,10 +12,11 @@ use skep_os::tree::remove_tree;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::orphan::Orphan;
-use super::overlay::{is_mounted, unmount};
+use super::overlay::is_mounted;
 use super::shim_client::{ShimClient, is_final};
-use super::volume::{self, VolumeUser, is_user};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
+use crate::data::volume;
+use crate::fs::unmount;
 
 impl Runtime {
     /// Kills the container and removes its processes, cgroup and mounts. Leaves the log, the exit
@@ -50,7 +50,7 @@ impl Runtime {
         hit(Point::ContainerExecRemoved);
         // If the list is unreadable, the volumes stay mounted until their next use or removal.
         self.volumes.release(&volume::read_list(&paths.volumes()).unwrap_or_default());
-        self.set_superseded_aside();
+        self.volumes.set_superseded_aside(self);
         Ok(())
     }
 
@@ -71,43 +71,6 @@ impl Runtime {
         }
         hit(Point::ContainerDataRemoved);
         Ok(())
-    }
-
-    /// Removes a volume that only exited containers use, if any, and returns the bytes that its files took.
-    ///
-    /// # Errors
-    /// If the volume does not exist, is in use, or cannot be deleted.
-    pub fn remove_volume(&self, name: &str) -> Result<u64, RuntimeError> {
-        self.volumes.remove(name, || self.live_volume_users())
-    }
-
-    /// The tasks whose containers are being prepared or copied or have not exited, and their volumes.
-    pub(super) fn live_volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
-        let is_live = |task: &TaskId| {
-            let paths = self.paths(*task);
-            (paths.exec.exists() && !paths.exit_record().exists()) || self.is_layer_locked(*task)
-        };
-        let tasks = self.tasks()?.into_iter().filter(is_live);
-        tasks.map(|task| Ok((task, volume::read_list(&self.paths(task).volumes())?))).collect()
-    }
-
-    /// The names of the volumes that no task uses.
-    ///
-    /// # Errors
-    /// When volumes or tasks cannot be listed.
-    pub fn unused_volumes(&self) -> Result<BTreeSet<String>, RuntimeError> {
-        let users = self.volume_users()?;
-        let mut names: BTreeSet<_> =
-            self.volumes.list()?.into_iter().map(|volume| volume.name).collect();
-        names.retain(|name| !users.iter().any(|user| is_user(user, name)));
-        Ok(names)
-    }
-
-    /// This node's tasks and their volumes. An unreadable list is an error, because that task might
-    /// use any volume.
-    pub(super) fn volume_users(&self) -> Result<Vec<VolumeUser>, RuntimeError> {
-        let tasks = self.tasks()?.into_iter();
-        tasks.map(|task| Ok((task, volume::read_list(&self.paths(task).volumes())?))).collect()
     }
 
     /// Removes the runtime's parent cgroup after the last task is gone.

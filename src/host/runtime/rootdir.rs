@@ -9,10 +9,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2, readlinkat};
+use nix::fcntl::{OFlag, readlinkat};
 use nix::sys::stat::Mode;
 
 use super::error::{IoContext, RuntimeError};
+use crate::fs::open_in_root;
 
 /// Symbolic links followed before a path counts as a loop, as in the kernel.
 const LINKS_MAX: usize = 40;
@@ -38,10 +39,7 @@ impl RootDir {
 
     /// Opens `path` as the container would, with no way out of the root.
     pub(super) fn open_at(&self, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
-        let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
-        let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(resolve);
-        let path = if path.as_os_str().is_empty() { Path::new("/") } else { path };
-        openat2(&self.fd, path, how)
+        open_in_root(&self.fd, path, flags)
     }
 
     /// A regular file's content: none when there is no such file, an error when it is larger than

@@ -15,7 +15,8 @@ use skep_model::service::{Mount, MountKind};
 use skep_os::mount_table;
 
 use super::error::{IoContext, RuntimeError, ignore_not_found};
-use super::{Runtime, SHIM_TIMEOUT, TaskPaths, fs_timeout};
+use super::{Runtime, SHIM_TIMEOUT, TaskPaths};
+use crate::data::{fs_timeout, volume};
 
 /// Records the files that the binds among `mounts` name. Call it before the container is created.
 pub(super) fn record(paths: &TaskPaths, mounts: &[Mount]) -> Result<(), RuntimeError> {
@@ -66,7 +67,7 @@ impl Runtime {
         let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
         let binds =
             recorded.split('\0').filter_map(|entry| Some(entry.split_once(' ')?.1.to_owned()));
-        let names = binds.chain(super::volume::read_list(&paths.volumes())?);
+        let names = binds.chain(volume::read_list(&paths.volumes())?);
         let sources = Vec::from_iter(names.map(|name| self.volumes.location(&name)));
         if sources.is_empty() {
             return Ok(Vec::new());

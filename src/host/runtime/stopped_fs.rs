@@ -20,10 +20,12 @@ use skep_base::id::TaskId;
 use super::container_fs::ContainerFs;
 use super::error::{IoContext, RuntimeError};
 use super::mounts::{BindMount, user_mounts};
-use super::overlay::{create_dir, is_mounted, mount_root};
+use super::overlay::{is_mounted, mount_root};
 use super::prepare::{resolve_user, volume_names};
 use super::rootdir::RootDir;
 use super::{ContainerInputs, Runtime};
+use crate::data::error::DataError;
+use crate::fs::{create_dir, unmount};
 
 /// How long a start or a copy waits for another copy. A start is then retried.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,10 +64,10 @@ impl Runtime {
         let volumes = volume_names(inputs, id);
         self.volumes.check_claims(&volumes)?;
         self.volumes.check_binds(task, &inputs.container.mounts, &inputs.claimed_binds)?;
-        self.volumes.check_transfers(task, &volumes)?;
+        self.volumes.transfers().admit_task(task, &volumes)?;
         if let Some(name) = volumes.iter().find(|name| self.volumes.get(name).is_none()) {
             let text = format!("volume {name} was moved or removed: use 'skep volume export'");
-            return Err(RuntimeError::Volume(text));
+            return Err(DataError::Volume(text).into());
         }
         let (api, has_rro) = (self.api_mounts(&paths), self.has_recursive_read_only);
         let (mut mounts, _) = user_mounts(inputs, id, &self.volumes, &api, has_rro)?;
@@ -106,7 +108,7 @@ impl Runtime {
             // The task may be cleaned at this moment. The bind then has no container's files.
             let device = |path: &Path| nix::sys::stat::stat(path).map(|it| it.st_dev);
             if bind(&mounted, &root).is_ok() && device(&root) == device(&self.config.exec_root) {
-                super::overlay::unmount(&root)?;
+                unmount(&root)?;
             }
         }
         let (work, links) = (paths.data.join("work"), scratch.join("links"));

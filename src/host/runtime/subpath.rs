@@ -14,10 +14,10 @@ use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat};
 use skep_archive::descriptor_path;
 use skep_model::service::{Mount, MountKind};
 
-use super::copyup::{self, Source};
 use super::error::{IoContext, RuntimeError};
 use super::mounts::BindMount;
 use super::rootdir::RootDir;
+use crate::data::copyup::{self, Source};
 
 /// A path inside a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,59 +1,85 @@
-//! Connects the transfers of volumes to this node's containers.
+//! Tells `data` which containers use a volume or bind source, and pauses them for it.
 
-use std::os::unix::net::UnixStream;
-
-use skep_base::id::{ClusterId, TaskId};
+use skep_base::error_chain;
+use skep_base::id::TaskId;
+use skep_model::service::{Mount, MountKind};
 use skep_model::volume::is_bind;
-use skep_transfer::Request;
 
 use super::error::RuntimeError;
 use super::orphan::Orphan;
-use super::pause::Mounts;
-use super::volume::{Tasks, is_user};
 use super::{Runtime, has_shim};
+use crate::data::error::DataError;
+use crate::data::tasks::{Mounts, Tasks, VolumeUser};
+use crate::data::volume::read_list;
 
 impl Runtime {
-    /// Renames the superseded copies of bind sources. Returns a warning for each one that stays.
-    pub fn set_superseded_aside(&self) -> Vec<String> {
-        self.volumes.set_superseded_aside(self)
+    /// Makes the task's anonymous volume at the target of `mount` the volume that `mount` names,
+    /// and adds that to the task's list of volumes. Does nothing if there is none.
+    pub fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
+        let MountKind::Volume { name, labels, .. } = &mount.kind else { return Ok(()) };
+        let list = self.paths(task).volumes();
+        let other_users = || {
+            let mut users = self.live_volume_users()?;
+            users.retain(|user| user.task != task);
+            Ok(users)
+        };
+        let owner = self.container_of(task).unwrap_or(task);
+        Ok(self.volumes.adopt(owner, &mount.target, (name, labels), &list, other_users)?)
     }
 
-    /// Serves one request of a manager that moves a volume. Returns the request if it succeeded.
-    pub fn serve_volume_transfer(
-        &self,
-        socket: &UnixStream,
-        cluster: ClusterId,
-    ) -> Option<Request> {
-        self.volumes.serve_transfer(socket, cluster, self, &|request, channel| {
-            self.serve_standby(request, socket, channel)
-        })
+    fn volume_user(&self, task: TaskId) -> Result<VolumeUser, DataError> {
+        Ok(VolumeUser { task, volumes: read_list(&self.paths(task).volumes())? })
     }
 }
 
 impl Tasks for Runtime {
-    fn all(&self) -> Result<Vec<TaskId>, RuntimeError> {
-        Ok(self.tasks()?.into_iter().collect())
+    fn all(&self) -> Result<Vec<TaskId>, DataError> {
+        self.tasks().map_err(to_data_error)
     }
 
-    fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
-        Ok(self.find_writers(&[path.to_owned()], Mounts::WithReadOnly)?.pop())
+    fn volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        self.all()?.into_iter().map(|task| self.volume_user(task)).collect()
     }
 
-    fn reaching(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
-        Ok(self.running_writers(&[path.to_owned()])?.pop())
+    fn live_volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        let is_live = |task: &TaskId| {
+            let paths = self.paths(*task);
+            (paths.exec.exists() && !paths.exit_record().exists()) || self.is_layer_locked(*task)
+        };
+        self.all()?.into_iter().filter(is_live).map(|task| self.volume_user(task)).collect()
     }
 
-    fn running_with(&self, volume: &str) -> Result<Option<TaskId>, RuntimeError> {
-        if is_bind(volume) {
-            return Ok(self.find_writers(&[volume.to_owned()], Mounts::Writable)?.pop());
+    fn mounting(&self, data: &[String], counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+        self.find_writers(data, counted).map_err(to_data_error)
+    }
+
+    fn running_with(&self, name: &str) -> Result<Option<TaskId>, DataError> {
+        if is_bind(name) {
+            return Ok(self.mounting(&[name.to_owned()], Mounts::Writable)?.pop());
         }
-        for (task, _) in self.volume_users()?.into_iter().filter(|user| is_user(user, volume)) {
-            let paths = self.paths(task);
-            let is_supervised = !paths.exit_record().exists() && has_shim(&paths)?;
-            if is_supervised || Orphan::find(&self.config, task).is_some() {
-                return Ok(Some(task));
+        for user in self.volume_users()?.into_iter().filter(|user| user.uses(name)) {
+            let paths = self.paths(user.task);
+            let is_supervised =
+                !paths.exit_record().exists() && has_shim(&paths).map_err(to_data_error)?;
+            if is_supervised || Orphan::find(&self.config, user.task).is_some() {
+                return Ok(Some(user.task));
             }
         }
         Ok(None)
+    }
+
+    fn while_paused(&self, data: &[String], work: &mut dyn FnMut()) -> Result<(), String> {
+        let pause = self.pause_writers(data).map_err(|error| error.full_text())?;
+        work();
+        pause.renew().map_err(|error| error_chain::format(&error))
+    }
+}
+
+/// Finding tasks only reads files, so the last case is not expected.
+fn to_data_error(error: RuntimeError) -> DataError {
+    match error {
+        RuntimeError::File(error) => DataError::File(error),
+        RuntimeError::Data(error) => error,
+        other => DataError::Unavailable(other.full_text()),
     }
 }

@@ -4,7 +4,7 @@
 //! files under `/data`. Capability mask `a80425fb` is Docker's default, and `200000` is
 //! `CAP_SYS_ADMIN`. An exit code of 128 + N means that signal N killed the process.
 
-use skep_host::runtime::volume::Volumes;
+use skep_host::data::volume::Volumes;
 use skep_model::service::{Device, Labels, Mount, MountKind, Propagation, Ulimit};
 
 use super::{RuntimeFixture, strings, task};
@@ -165,22 +165,18 @@ fn mounts_of_every_kind() {
     }
     assert_eq!(std::fs::read_to_string(outside.join("new")).unwrap(), "new\n");
     let names: Vec<String> =
-        fixture.runtime().volumes().list().unwrap().into_iter().map(|volume| volume.name).collect();
+        fixture.volumes.list().unwrap().into_iter().map(|volume| volume.name).collect();
     let anonymous = Volumes::anonymous_name(task(1), "/v2");
     assert_eq!(names, [anonymous, "vol".to_owned()]);
     fixture.runtime().remove(task(1)).unwrap();
-    assert_eq!(
-        fixture.runtime().volumes().list().unwrap().len(),
-        1,
-        "the anonymous volume is removed"
-    );
+    assert_eq!(fixture.volumes.list().unwrap().len(), 1, "the anonymous volume is removed");
     // The second user sees what the first one wrote, not the image's.
     let mut inputs = fixture.shell("cat /v/file");
     inputs.container.mounts = vec![mount("/v", true, volume("vol"))];
     assert_eq!(fixture.output(task(2), &inputs), "changed\n");
     // An exited container does not block the removal.
-    fixture.runtime().remove_volume("vol").unwrap();
-    assert_eq!(fixture.runtime().volumes().list().unwrap(), []);
+    fixture.volumes.remove("vol", fixture.runtime()).unwrap();
+    assert_eq!(fixture.volumes.list().unwrap(), []);
     fixture.runtime().remove(task(2)).unwrap();
 }
 
@@ -189,12 +185,8 @@ fn volume_on_a_separate_file_system_is_populated() {
     let fixture = RuntimeFixture::new();
     let mut inputs = fixture.shell("cat /data/file; ls /data");
     inputs.container.mounts = vec![mount("/data", false, volume("own"))];
-    let mountpoint = fixture
-        .runtime()
-        .volumes()
-        .create("own", &Labels::new(), &Labels::new())
-        .unwrap()
-        .mountpoint;
+    let mountpoint =
+        fixture.volumes.create("own", &Labels::new(), &Labels::new()).unwrap().mountpoint;
     let (tmpfs, flags) = (Some("tmpfs"), nix::mount::MsFlags::empty());
     nix::mount::mount(tmpfs, &mountpoint, tmpfs, flags, None::<&str>).unwrap();
     let text = fixture.output(task(1), &inputs);
@@ -222,7 +214,7 @@ fn bad_mounts_are_refused_and_change_nothing() {
     assert!(refuse(mount("/", false, volume("ab"))).contains("destination can't be '/'"));
     assert!(refuse(mount("/a/../..", false, volume("ab"))).contains("destination can't be"));
     assert!(refuse(mount("/x", false, volume("../up"))).contains("invalid characters"));
-    assert_eq!(fixture.runtime().volumes().list().unwrap(), Vec::new());
+    assert_eq!(fixture.volumes.list().unwrap(), Vec::new());
 }
 
 #[test]

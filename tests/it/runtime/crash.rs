@@ -6,7 +6,7 @@
 use std::process::{Command, ExitStatus, Stdio};
 
 use skep_base::rng::Rng;
-use skep_host::runtime::{DiscoveredState, DiscoveredTask, Runtime, RuntimeConfig};
+use skep_host::runtime::{DiscoveredState, DiscoveredTask, RuntimeConfig};
 use skep_os::failpoint;
 use skep_os::failpoint::Point;
 
@@ -87,8 +87,7 @@ fn helper_process() {
         exe: env!("CARGO_BIN_EXE_skep").into(),
     };
     let base = config.data_root.parent().unwrap().to_owned();
-    let runtime = Some(Runtime::open(config.clone()).unwrap());
-    let mut fixture = RuntimeFixture { base, config, runtime };
+    let mut fixture = RuntimeFixture::open(base, config);
     if let Some(point) = lines[3].strip_prefix("kill-at=") {
         failpoint::arm(point.parse().unwrap());
     }
@@ -147,7 +146,7 @@ fn cleanup_works_after_a_kill_at_every_step() {
         assert!(found.len() <= 1, "{} {found:?}", point.name());
         fixture.runtime().remove(task(1)).unwrap();
         assert_eq!(fixture.runtime().discover().unwrap(), []);
-        assert_eq!(fixture.runtime().volumes().list().unwrap(), [], "{}", point.name());
+        assert_eq!(fixture.volumes.list().unwrap(), [], "{}", point.name());
         // Volume leftovers are removed in the background.
         wait_until("volume cleanup", || {
             std::fs::read_dir(fixture.config.data_root.join("volumes")).unwrap().count() == 0
@@ -196,7 +195,7 @@ fn random_kills_leak_nothing() {
         for found in fixture.runtime().discover().unwrap() {
             fixture.runtime().remove(found.task).unwrap();
         }
-        assert_eq!(fixture.runtime().volumes().list().unwrap(), [], "seed {seed}");
+        assert_eq!(fixture.volumes.list().unwrap(), [], "seed {seed}");
         fixture.runtime().purge();
         assert_eq!(fixture.leaks(), Vec::<String>::new(), "seed {seed}");
     }

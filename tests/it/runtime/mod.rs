@@ -4,11 +4,14 @@
 //! `fixture.runtime = None` simulates a stopped daemon: shims and containers keep running.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use skep_base::id::TaskId;
 use skep_base::time::Span;
+use skep_host::data::DataStore;
+use skep_host::data::volume::Volumes;
 use skep_host::runtime::{
     ContainerInputs, DiscoveredState, DiscoveredTask, ExitRecord, ImageView, Runtime,
     RuntimeConfig, RuntimeError,
@@ -38,7 +41,12 @@ static COUNT: AtomicU32 = AtomicU32::new(0);
 struct RuntimeFixture {
     base: PathBuf,
     config: RuntimeConfig,
+    volumes: Arc<Volumes>,
     runtime: Option<Runtime>,
+}
+
+fn open_volumes(config: &RuntimeConfig) -> Arc<Volumes> {
+    Arc::clone(DataStore::open(&config.data_root, &config.exec_root).unwrap().volumes())
 }
 
 impl RuntimeFixture {
@@ -56,8 +64,13 @@ impl RuntimeFixture {
             runc: write_runc_wrapper(&base),
             exe: env!("CARGO_BIN_EXE_skep").into(),
         };
-        let runtime = Some(Runtime::open(config.clone()).unwrap());
-        Self { base, config, runtime }
+        Self::open(base, config)
+    }
+
+    fn open(base: PathBuf, config: RuntimeConfig) -> Self {
+        let volumes = open_volumes(&config);
+        let runtime = Some(Runtime::open(config.clone(), Arc::clone(&volumes)).unwrap());
+        Self { base, config, volumes, runtime }
     }
 
     /// Sets whether runc hangs when `arg` is among its arguments.
@@ -83,7 +96,8 @@ impl RuntimeFixture {
     /// Reopens the runtime to simulate a daemon restart.
     fn reopen(&mut self) -> &Runtime {
         self.runtime = None;
-        self.runtime = Some(Runtime::open(self.config.clone()).unwrap());
+        self.volumes = open_volumes(&self.config);
+        self.runtime = Some(Runtime::open(self.config.clone(), Arc::clone(&self.volumes)).unwrap());
         self.runtime()
     }
 

@@ -1,5 +1,5 @@
 //! What the operations of a volume move do to the hosts' [volumes](super::volume_disk). The hosts
-//! refuse the same requests as `host::runtime::volume::transfer`.
+//! refuse the same requests as `skep_host::data::transfer`.
 
 use skep_base::id::NodeId;
 use skep_logic::volume_moves::io::{Action, Failure, Operation};

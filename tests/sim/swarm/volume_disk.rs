@@ -1,5 +1,5 @@
 //! A simulated host's volumes and bind sources: their stamps and content, the claims, and moves.
-//! It calls `model::volume_copy` at the same points as `host::runtime::volume::claims`.
+//! It calls `model::volume_copy` at the same points as `skep_host::data::volume::claims`.
 
 use skep_base::collections::BTreeMap;
 use skep_model::volume::{NodeVolume, is_bind};

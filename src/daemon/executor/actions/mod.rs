@@ -17,6 +17,8 @@ use skep_base::exec_protocol::{FLAG_EXIT, INIT_PATH};
 use skep_base::id::TaskId;
 use skep_base::sync::Mutex;
 use skep_base::time::Time;
+use skep_host::data::DataStore;
+use skep_host::data::error::DataError;
 use skep_host::images::{ImageError, ImageStore, Lease};
 use skep_host::net::{Net, NetError, TaskNet};
 use skep_host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
@@ -50,6 +52,7 @@ pub(crate) struct ActionRunner {
     images: Arc<ImageStore>,
     fetcher: Arc<Fetcher>,
     pub(crate) runtime: Arc<Runtime>,
+    pub(crate) data_store: Arc<DataStore>,
     net: Arc<Net>,
     pub(crate) sealed: Arc<SealedCopies>,
     pub(super) host_settings: Arc<HostSettings>,
@@ -102,6 +105,7 @@ impl ActionRunner {
             images: Arc::clone(&host.images),
             fetcher: Arc::clone(&host.fetcher),
             runtime: Arc::clone(&host.runtime),
+            data_store: Arc::clone(&host.data_store),
             net: Arc::clone(&host.net),
             sealed: Arc::clone(&host.sealed),
             host_settings: Arc::new(HostSettings::new(host)),
@@ -255,11 +259,15 @@ impl ActionRunner {
             let inputs = self.inputs(task, prepare, &image)?;
             let prepared_bundle = self.runtime.prepare(task, &inputs);
             join_thread(linked)?.map_err(network_error)?;
-            if let Err(err @ RuntimeError::NotMounted { point, .. }) = &prepared_bundle {
+            if let Err(RuntimeError::Data(err @ DataError::NotMounted { point, .. })) =
+                &prepared_bundle
+            {
                 let point = point.to_string_lossy().into_owned();
                 return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
             }
-            if let Err(RuntimeError::WrongData { name, mismatch }) = &prepared_bundle {
+            if let Err(RuntimeError::Data(DataError::WrongData { name, mismatch })) =
+                &prepared_bundle
+            {
                 return Ok(Some(Outcome::AwaitsData { name: name.clone(), mismatch: *mismatch }));
             }
             prepared_bundle?;
@@ -357,10 +365,10 @@ impl ActionRunner {
             // A bind source may have been lost, or fenced by a move, since the preparation.
             let claimed = DataLabels::read(&record.task.service_labels).binds;
             let mounts = &record.task.spec.container.mounts;
-            self.runtime
+            self.data_store
                 .volumes()
                 .check_binds(task, mounts, &claimed)
-                .map_err(StepError::starting)?;
+                .map_err(|error| StepError::starting(error.into()))?;
             self.connect_at_start(&record)?;
         }
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));

@@ -135,10 +135,11 @@ async fn send_state(shared: &Shared, mut connection: Connection) -> Result<(), C
     };
     let request = |responder| RpcEvent::LocalStateRequest { epoch, responder };
     let Ok(state) = shared.ask(request).await else { return Ok(()) };
-    let (runtime, node) = (Arc::clone(&shared.runtime), shared.node);
-    let standby_copies = smol::unblock(move || runtime.volumes().standby_copies(node)).await;
-    let runtime = Arc::clone(&shared.runtime);
-    let moved_copies = smol::unblock(move || runtime.volumes().moved_copies()).await;
+    let node = shared.node;
+    let data_store = Arc::clone(&shared.data_store);
+    let standby_copies = smol::unblock(move || data_store.standbys().standby_copies(node)).await;
+    let data_store = Arc::clone(&shared.data_store);
+    let moved_copies = smol::unblock(move || data_store.moves().moved_copies()).await;
     let encode = |state: LocalState| {
         let encoded =
             LocalState { standby_copies, moved_copies, ..state }.encode(connection.level());

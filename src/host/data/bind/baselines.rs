@@ -13,16 +13,19 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
+use skep_base::io_error::ignore_not_found;
+use skep_base::sync::Mutex;
 use skep_model::engine::volume::Fingerprint;
 use skep_model::local_data::contains;
 use skep_model::volume::NODE_VOLUMES_MAX;
 use skep_os::disk::state_file;
 use skep_transfer::rounds::Tree;
 
-use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::{Volumes, failed};
-use crate::runtime::{data_version, fs_timeout};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::failed;
+use crate::data::volume::Volumes;
+use crate::data::{fs_timeout, version};
+use crate::fs::create_dir;
 
 const DIRECTORY: &str = "node/bind-baselines";
 const VERSION: u16 = 1;
@@ -34,72 +37,81 @@ struct StoredBaseline {
     entries: BTreeMap<String, String>,
 }
 
-impl Volumes {
-    fn baseline_file(&self, name: &str) -> PathBuf {
-        self.mounter.data_root.join(DIRECTORY).join(Tree::key(name))
+/// The baselines of one data root.
+#[derive(Debug)]
+pub struct Baselines {
+    directory: PathBuf,
+    write_lock: Mutex<()>,
+}
+
+impl Baselines {
+    pub(in crate::data) fn new(data_root: &Path) -> Self {
+        Self { directory: data_root.join(DIRECTORY), write_lock: Mutex::new(()) }
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.directory.join(Tree::key(name))
     }
 
     /// `None` if the bind has no baseline, or its file is damaged.
-    pub(in crate::runtime) fn baseline(&self, name: &str) -> Option<Fingerprint> {
-        let stored = state_file::read(&self.baseline_file(name), Kind::BIND_BASELINE, VERSION);
+    pub(in crate::data) fn get(&self, name: &str) -> Option<Fingerprint> {
+        let stored = state_file::read(&self.file(name), Kind::BIND_BASELINE, VERSION);
         let StoredBaseline { path, digest, entries } = stored.ok()??;
         (path == name).then_some(Fingerprint { digest, entries })
     }
 
     /// Stores or drops a baseline. Writes nothing if it is unchanged.
-    pub fn set_baseline(
-        &self,
-        name: &str,
-        baseline: Option<Fingerprint>,
-    ) -> Result<(), RuntimeError> {
-        let _guard = self.bind_stamps_lock.lock();
-        if self.baseline(name) == baseline {
+    pub fn set(&self, name: &str, baseline: Option<Fingerprint>) -> Result<(), DataError> {
+        let _guard = self.write_lock.lock();
+        if self.get(name) == baseline {
             return Ok(());
         }
-        let file = self.baseline_file(name);
+        let file = self.file(name);
         let Some(Fingerprint { digest, entries }) = baseline else {
             return ignore_not_found(fs::remove_file(&file)).context("remove", &file);
         };
-        let directory = self.mounter.data_root.join(DIRECTORY);
-        create_dir(&directory, 0o700)?;
-        make_room(&directory)?;
+        create_dir(&self.directory, 0o700)?;
+        make_room(&self.directory)?;
         let stored = StoredBaseline { path: name.to_owned(), digest, entries };
         state_file::write(&file, Kind::BIND_BASELINE, VERSION, &stored)
             .map_err(|err| failed(&file, err))
     }
 
+    /// Makes the present content of the bind its baseline.
+    fn record(&self, name: &str) {
+        let version = fs_timeout::access(name, |path| Ok(version::read(path)));
+        let baseline = version.ok().flatten().map(|version| version.fingerprint());
+        let stored = self.set(name, baseline);
+        log_err_chain!(warn, stored, "cannot record the baseline of {name:?}");
+    }
+}
+
+impl Volumes {
     /// Records the content of the configuration at and below `root`, which a move takes away.
-    pub(in crate::runtime::volume) fn record_moved_baselines(&self, root: &str) {
+    pub(in crate::data) fn record_moved_baselines(&self, root: &str) {
         for (name, claim) in &self.current_claims() {
             if claim.is_unwritten && contains(root, name) {
-                self.record_baseline(name);
+                self.baselines.record(name);
             }
         }
     }
 
     /// Records the content of those of these binds that are live configuration with a standby.
-    pub(in crate::runtime) fn record_standby_baselines(&self, names: &[String]) {
+    pub(crate) fn record_standby_baselines(&self, names: &[String]) {
         for name in names {
             let Some(claim) = self.claim(name) else { continue };
             // The claim of a promotion arrives before its files.
             let is_live = self.index.stamp(name).is_some_and(|stamp| stamp.id == claim.stamp.id)
                 && !claim.is_unconfirmed(self.are_claims_confirmed());
             if is_live && claim.is_unwritten && claim.has_standby {
-                self.record_baseline(name);
+                self.baselines.record(name);
             }
         }
-    }
-
-    fn record_baseline(&self, name: &str) {
-        let version = fs_timeout::access(name, |path| Ok(data_version::read(path)));
-        let baseline = version.ok().flatten().map(|version| version.fingerprint());
-        let stored = self.set_baseline(name, baseline);
-        log_err_chain!(warn, stored, "cannot record the baseline of {name:?}");
     }
 }
 
 /// Removes the oldest baseline if there are [`NODE_VOLUMES_MAX`].
-fn make_room(directory: &Path) -> Result<(), RuntimeError> {
+fn make_room(directory: &Path) -> Result<(), DataError> {
     let files = Vec::from_iter(fs::read_dir(directory).context("list", directory)?.flatten());
     if files.len() < NODE_VOLUMES_MAX {
         return Ok(());

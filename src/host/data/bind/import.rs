@@ -9,19 +9,22 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use skep_base::id::TaskId;
 use skep_model::engine::volume::Fingerprint;
 
 use super::Obstacle;
 use super::merge::Merge;
 use super::publish::{Previous, add_missing, create_staging, staging_name, unused_path};
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::archive::{ImportError, ImportMode, extract};
-use crate::runtime::volume::claims::new_stamp;
-use crate::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree};
-use crate::runtime::{Runtime, copyup, data_status, data_version};
+use crate::data::archive::{ImportError, ImportMode, Importer, extract};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::remove_tree;
+use crate::data::tasks::Mounts;
+use crate::data::volume::DATA_DIR;
+use crate::data::volume::claims::new_stamp;
+use crate::data::{copyup, status, version};
+use crate::fs::create_dir;
 
-impl Runtime {
+impl Importer<'_> {
     /// An [`ImportMode::Update`] that keeps the files which only this node has changed since
     /// `baseline`. Returns the path of the files that it has set aside.
     pub fn merge_bind(
@@ -30,44 +33,31 @@ impl Runtime {
         source: &mut dyn Read,
         baseline: Option<&Fingerprint>,
     ) -> Result<Option<PathBuf>, ImportError> {
-        self.volumes.import_against(name, source, ImportMode::Update, baseline, self)
-    }
-}
-
-impl Volumes {
-    pub(in crate::runtime::volume) fn import_bind(
-        &self,
-        name: &str,
-        source: &mut dyn Read,
-        mode: ImportMode,
-        tasks: &dyn Tasks,
-    ) -> Result<(), ImportError> {
-        self.import_against(name, source, mode, None, tasks).map(drop)
+        self.import_bind(name, source, ImportMode::Update, baseline)
     }
 
     /// Returns the path of the files that an update has set aside.
-    pub(in crate::runtime::volume) fn import_against(
+    pub(in crate::data) fn import_bind(
         &self,
         name: &str,
         source: &mut dyn Read,
         mode: ImportMode,
         baseline: Option<&Fingerprint>,
-        tasks: &dyn Tasks,
     ) -> Result<Option<PathBuf>, ImportError> {
-        let (path, subject) = (self.locate_data(name)?.0, format!("import {name}"));
-        let turn = self.transfers.wait_for_turn(&subject);
+        let (path, subject) = (self.volumes.locate_data(name)?.0, format!("import {name}"));
+        let turn = self.volumes.transfers.wait_for_turn(&subject);
         let _turn = turn.map_err(|err| ImportError::Conflict(err.to_string()))?;
-        let is_mount = path.is_dir() && self.obstacle(&path)? == Some(Obstacle::MountPoint);
+        let is_mount = path.is_dir() && self.volumes.obstacle(&path)? == Some(Obstacle::MountPoint);
         let hidden = staging_name("import", name);
         let staging = if is_mount { path.join(hidden) } else { path.with_file_name(hidden) };
         remove_tree(&staging)?;
         if !is_mount {
-            self.check_replaceable(&path, Obstacle::Home)?;
+            self.volumes.check_replaceable(&path, Obstacle::Home)?;
         }
-        self.check_bind_unused(name, mode, tasks)?;
+        self.check_bind_unused(name, mode)?;
         check_content(&path, mode, is_mount)?;
         let imported = stage(source, &staging, &path, is_mount).and_then(|staged| {
-            self.check_bind_unused(name, mode, tasks)?;
+            self.check_bind_unused(name, mode)?;
             if mode == ImportMode::Update && !is_mount {
                 let trash = staging.join("replaced");
                 return Ok(self.update_bind(name, &staged, &path, baseline, &trash)?);
@@ -80,24 +70,24 @@ impl Volumes {
     }
 
     /// An update tolerates the tasks that mount the path, but not the writers of data inside it.
-    fn check_bind_unused(
-        &self,
-        name: &str,
-        mode: ImportMode,
-        tasks: &dyn Tasks,
-    ) -> Result<(), ImportError> {
-        if self.transfers.binds_around(name).iter().any(|it| self.transfers.is_moving(it)) {
+    fn check_bind_unused(&self, name: &str, mode: ImportMode) -> Result<(), ImportError> {
+        let transfers = &self.volumes.transfers;
+        if transfers.binds_around(name).iter().any(|bind| transfers.is_moving(bind)) {
             return Err(ImportError::Conflict(format!(
                 "{name:?} is being moved: try again when the move has ended"
             )));
         }
-        let mut user = if mode == ImportMode::Update { None } else { tasks.mounting(name)? };
-        for other in self.current_claims().keys().filter(|it| *it != name) {
+        let find_user = |counted| -> Result<Option<TaskId>, DataError> {
+            Ok(self.tasks.mounting(&[name.to_owned()], counted)?.pop())
+        };
+        let mut user =
+            if mode == ImportMode::Update { None } else { find_user(Mounts::WithReadOnly)? };
+        for other in self.volumes.current_claims().keys().filter(|it| *it != name) {
             if Path::new(other).starts_with(name) {
-                user = user.or(tasks.running_with(other)?);
+                user = user.or(self.tasks.running_with(other)?);
             } else if mode != ImportMode::Update && Path::new(name).starts_with(other) {
                 // A task that mounts only another path below that claim is no user.
-                user = user.or(tasks.reaching(name)?);
+                user = user.or(find_user(Mounts::WithParents)?);
             }
         }
         user.map_or(Ok(()), |task| {
@@ -115,14 +105,14 @@ impl Volumes {
         staged: &Path,
         path: &Path,
         mode: ImportMode,
-    ) -> Result<(), RuntimeError> {
-        let is_claimed = self.claim(name).is_some_and(|it| it.superseded_by.is_none());
+    ) -> Result<(), DataError> {
+        let is_claimed = self.volumes.claim(name).is_some_and(|it| it.superseded_by.is_none());
         let stamp = if mode == ImportMode::Update {
-            self.index.stamp(name)
+            self.volumes.index.stamp(name)
         } else if is_claimed {
             // The leader must not see the new stamp without the removal of the old one.
-            self.record_claim_replaced(name);
-            self.persist_claims();
+            self.volumes.record_claim_replaced(name);
+            self.volumes.persist_claims();
             Some(new_stamp())
         } else {
             None
@@ -132,9 +122,9 @@ impl Volumes {
             copyup::copy_owner_and_mode(staged, path)?;
             copyup::sync(path)?;
             let inode = path.metadata().context("inspect", path)?.ino();
-            return self.set_bind_stamp(name, stamp.map(|it| (it, inode)));
+            return self.volumes.set_bind_stamp(name, stamp.map(|it| (it, inode)));
         }
-        self.publish_bind(name, staged, stamp).map(drop)
+        self.volumes.publish_bind(name, staged, stamp).map(drop)
     }
 
     /// Replaces configuration that tasks may have mounted, and returns the path of the files that it
@@ -146,18 +136,18 @@ impl Volumes {
         path: &Path,
         baseline: Option<&Fingerprint>,
         trash: &Path,
-    ) -> Result<Option<PathBuf>, RuntimeError> {
-        let is_live = self.claim(name).is_some_and(|claim| claim.superseded_by.is_none());
+    ) -> Result<Option<PathBuf>, DataError> {
+        let is_live = self.volumes.claim(name).is_some_and(|claim| claim.superseded_by.is_none());
         let merge = Merge::new(path, staged, baseline);
         if let Some(merge) = merge.as_ref().filter(|merge| !merge.replaces_root()) {
-            return self.with_bind_locked(name, || {
+            return self.volumes.with_bind_locked(name, || {
                 let aside = unused_path(path);
                 merge.set_replaced_aside(&aside, is_live.then_some(trash))?;
                 merge.add_incoming().map(|()| aside.exists().then_some(aside))
             });
         }
         let is_unedited = merge.is_some_and(|merge| merge.edits.conflicts.is_empty());
-        match self.publish_bind(name, staged, self.index.stamp(name))? {
+        match self.volumes.publish_bind(name, staged, self.volumes.index.stamp(name))? {
             Previous::SetAside(aside) if is_live && is_unedited => {
                 remove_tree(&aside).map(|()| None)
             }
@@ -170,12 +160,12 @@ impl Volumes {
 /// Fails if the path has content that this import may not replace.
 fn check_content(path: &Path, mode: ImportMode, is_mount: bool) -> Result<(), ImportError> {
     let reason = match mode {
-        _ if !data_status::inspect(path, false)?.has_content => return Ok(()),
+        _ if !status::inspect(path, false)?.has_content => return Ok(()),
         _ if is_mount => "is a mount point and is not empty: move its content away first",
         ImportMode::Create => {
             "is not empty: add --replace, which keeps its content under another name"
         }
-        ImportMode::Update if data_version::read(path).is_none() => {
+        ImportMode::Update if version::read(path).is_none() => {
             "is too large for configuration files: replace it with 'skep volume import --replace'"
         }
         ImportMode::Update | ImportMode::Replace => return Ok(()),

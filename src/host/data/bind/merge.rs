@@ -17,9 +17,9 @@ use skep_model::edits::Edits;
 use skep_model::engine::volume::Fingerprint;
 
 use super::publish::rename;
-use crate::runtime::copyup;
-use crate::runtime::data_version::Content;
-use crate::runtime::error::{IoContext, RuntimeError};
+use crate::data::copyup;
+use crate::data::error::{DataError, IoContext};
+use crate::data::version::Content;
 
 pub(super) struct Merge<'a> {
     path: &'a Path,
@@ -66,7 +66,7 @@ impl<'a> Merge<'a> {
         &self,
         aside: &Path,
         trash: Option<&Path>,
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<(), DataError> {
         for name in self.replaced() {
             let Some(relative) = self.own.paths.get(name) else { continue };
             let target = trash.filter(|_| self.edits.theirs.contains(name)).unwrap_or(aside);
@@ -77,7 +77,7 @@ impl<'a> Merge<'a> {
     }
 
     /// Moves the staged files into the gaps, and gives equal files the staged owner and mode.
-    pub(super) fn add_incoming(&self) -> Result<(), RuntimeError> {
+    pub(super) fn add_incoming(&self) -> Result<(), DataError> {
         for name in self.replaced() {
             let Some(relative) = self.incoming.paths.get(name) else { continue };
             let to = Entry::open(self.path, relative)?;
@@ -99,10 +99,10 @@ impl<'a> Merge<'a> {
     }
 }
 
-fn copy_access(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+fn copy_access(from: &Path, to: &Path) -> Result<(), DataError> {
     let access = |path: &Path| {
         let status = path.symlink_metadata().context("inspect", path)?;
-        Ok::<_, RuntimeError>((status.uid(), status.gid(), status.mode()))
+        Ok::<_, DataError>((status.uid(), status.gid(), status.mode()))
     };
     if access(from)? == access(to)? { Ok(()) } else { copyup::copy_access(from, to) }
 }
@@ -114,7 +114,7 @@ struct Entry {
 }
 
 impl Entry {
-    fn in_directory(directory: &Path, name: &Path) -> Result<Self, RuntimeError> {
+    fn in_directory(directory: &Path, name: &Path) -> Result<Self, DataError> {
         let mut options = File::options();
         let parent = options.read(true).custom_flags(O_DIRECTORY | O_NOFOLLOW).open(directory);
         let parent = parent.context("open", directory)?;
@@ -123,7 +123,7 @@ impl Entry {
     }
 
     /// The entry at a relative path that is not empty.
-    fn open(root: &Path, relative: &Path) -> Result<Self, RuntimeError> {
+    fn open(root: &Path, relative: &Path) -> Result<Self, DataError> {
         let name = Path::new(relative.file_name().unwrap_or_default());
         match parent_of(relative) {
             Some(parent) => Self::in_directory(&Self::open(root, parent)?.path, name),
@@ -133,7 +133,7 @@ impl Entry {
 
     /// Like [`Self::open`], but creates missing directories with the owner and mode of those in
     /// `model`.
-    fn create_parents(root: &Path, relative: &Path, model: &Path) -> Result<Self, RuntimeError> {
+    fn create_parents(root: &Path, relative: &Path, model: &Path) -> Result<Self, DataError> {
         let create = |directory: &Path, model: &Path| {
             if directory.symlink_metadata().is_ok() {
                 return Ok(());

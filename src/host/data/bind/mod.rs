@@ -10,7 +10,7 @@
 //! it replaces. A path may be on a file system that hangs, so no lock that other data needs is held
 //! while it is accessed.
 
-mod baselines;
+pub(super) mod baselines;
 mod import;
 mod merge;
 mod originals;
@@ -21,19 +21,20 @@ mod superseded;
 
 use std::fs::Metadata;
 use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use skep_archive::mounts::resolve;
 use skep_model::host_path::may_hold_data;
 use skep_model::protocol::delivery::clean_path;
 use skep_os::clock;
 use skep_os::mount_table;
 
-use super::Volumes;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::fs_timeout;
-use crate::runtime::mounts::require_mounted;
+use super::error::{DataError, IoContext};
+use super::files::require_mounted;
+use super::fs_timeout;
+use super::volume::Volumes;
 
 /// Why a path should keep its name, from the strongest reason to the weakest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -52,7 +53,7 @@ pub(super) enum Obstacle {
 
 /// The path of a bind source without symbolic links, and its status if it exists. Fails if its file
 /// system is not mounted or does not respond.
-pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), RuntimeError> {
+pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), DataError> {
     fs_timeout::access(name, |path| {
         require_mounted(path)?;
         let status = match path.metadata() {
@@ -65,6 +66,22 @@ pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), RuntimeE
     })
 }
 
+/// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
+pub(crate) fn prepare_source(source: &str, create: bool) -> Result<(), DataError> {
+    fs_timeout::access(source, move |path| {
+        require_mounted(path)?;
+        if create && !path.exists() {
+            let created = std::fs::DirBuilder::new().recursive(true).mode(0o755).create(path);
+            created.context("create the bind source", path)?;
+        }
+        match fs_timeout::probe(path) {
+            Ok(()) => Ok(()),
+            Err(Errno::ENOENT) => Err(DataError::NoBindSource(path.to_owned())),
+            Err(errno) => Err(errno).context("inspect the bind source", path),
+        }
+    })
+}
+
 /// An inode number that is mixed with the disk and the running kernel, because two disks that were
 /// filled alike use the same numbers.
 fn local_inode(status: &Metadata) -> u64 {
@@ -74,10 +91,7 @@ fn local_inode(status: &Metadata) -> u64 {
 
 impl Volumes {
     /// Like [`locate`], but refuses a path that an export, an import or a move must not copy.
-    pub(super) fn locate_data(
-        &self,
-        name: &str,
-    ) -> Result<(PathBuf, Option<Metadata>), RuntimeError> {
+    pub(super) fn locate_data(&self, name: &str) -> Result<(PathBuf, Option<Metadata>), DataError> {
         let ((path, status), data_root) = (locate(name)?, resolve(&self.mounter.data_root));
         let reason = if clean_path(name) != name {
             "its path is not normalized"
@@ -90,13 +104,13 @@ impl Volumes {
         } else {
             return Ok((path, status));
         };
-        Err(RuntimeError::Volume(format!(
+        Err(DataError::Volume(format!(
             "cannot copy {name:?}, because {reason}: name a path with an application's data"
         )))
     }
 
     /// The strongest reason not to rename a path that [`locate`] has returned.
-    fn obstacle(&self, path: &Path) -> Result<Option<Obstacle>, RuntimeError> {
+    fn obstacle(&self, path: &Path) -> Result<Option<Obstacle>, DataError> {
         let mounts = mount_table::mounted().context("read the mount table for", path)?;
         let has_file =
             |stem| ["yaml", "yml"].iter().any(|it| path.join(format!("{stem}.{it}")).exists());

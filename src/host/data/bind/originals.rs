@@ -14,9 +14,9 @@ use skep_model::volume_copy::Stamp;
 use super::merge::Merge;
 use super::publish::{Previous, add_missing, entries, set_differences_aside, unused_path};
 use super::{Obstacle, locate};
-use crate::runtime::data_status;
-use crate::runtime::error::RuntimeError;
-use crate::runtime::volume::Volumes;
+use crate::data::error::DataError;
+use crate::data::status;
+use crate::data::volume::Volumes;
 
 /// The leader sends the claim just before its request, on another connection. Without the claim
 /// after this many polls, the node treats the copy as data that services write.
@@ -28,21 +28,21 @@ const PROJECT_FILES: [&str; 4] = ["compose.", "docker-compose.", ".env", ".git"]
 
 impl Volumes {
     /// Like [`Self::publish_bind`].
-    pub(in crate::runtime::volume) fn publish_moved_bind(
+    pub(in crate::data) fn publish_moved_bind(
         &self,
         name: &str,
         staged: &Path,
         stamp: Stamp,
-    ) -> Result<Previous, RuntimeError> {
+    ) -> Result<Previous, DataError> {
         let (path, Some(status)) = locate(name)? else {
             return self.publish_bind(name, staged, Some(stamp));
         };
         let store_stamp = || self.set_bind_stamp(name, Some((stamp, status.ino())));
-        let (baseline, own_stamp) = (self.baseline(name), self.index.stamp(name));
-        let has_content = data_status::inspect(&path, false)?.has_content;
+        let (baseline, own_stamp) = (self.baselines.get(name), self.index.stamp(name));
+        let has_content = status::inspect(&path, false)?.has_content;
         // Without a stamp or a baseline, the files have never been those of the service.
         let is_stand_in = has_content
-            && !data_status::inspect(staged, false)?.has_content
+            && !status::inspect(staged, false)?.has_content
             && (own_stamp.is_some() || baseline.is_some());
         if is_stand_in && self.is_unwritten(name, stamp) {
             return store_stamp().map(|()| Previous::Kept);
@@ -61,7 +61,7 @@ impl Volumes {
                     let aside = unused_path(&path);
                     // A step that fails may have moved some of the files.
                     let result = merge.set_replaced_aside(&aside, None);
-                    self.record_replaced_edits(name, stamp, &merge.own_edits(), &aside);
+                    self.replaced_edits.record(name, stamp, &merge.own_edits(), &aside);
                     result?;
                     store_stamp()?;
                 }
@@ -74,7 +74,7 @@ impl Volumes {
                 // Without a baseline, one line for the whole bind says as much as one for each file.
                 let edited = edited.filter(|files| baseline.is_some() || files.is_empty());
                 let edited = edited.unwrap_or_else(|| vec![PathBuf::new()]);
-                self.record_replaced_edits(name, stamp, &edited, aside);
+                self.replaced_edits.record(name, stamp, &edited, aside);
             }
             return Ok(previous);
         }
@@ -86,7 +86,7 @@ impl Volumes {
             if !is_stamped() {
                 let aside = unused_path(&path);
                 let result = set_differences_aside(&path, staged, &aside, &PROJECT_FILES);
-                self.record_replaced_edits(name, stamp, &edited, &aside);
+                self.replaced_edits.record(name, stamp, &edited, &aside);
                 result?;
                 store_stamp()?;
             }

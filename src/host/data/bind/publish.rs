@@ -13,12 +13,12 @@ use skep_os::clock;
 use skep_transfer::rounds::Tree;
 
 use super::{Obstacle, locate};
-use crate::runtime::copyup;
-use crate::runtime::data_version::are_identical;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::transfer::sync_dir;
-use crate::runtime::volume::{Volumes, remove_tree};
+use crate::data::copyup;
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{remove_tree, sync_dir};
+use crate::data::version::are_identical;
+use crate::data::volume::Volumes;
+use crate::fs::create_dir;
 
 /// What a publication found at the path.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub(crate) enum Previous {
 
 impl Volumes {
     /// Fails if `weakest` or a stronger obstacle forbids replacing a path that [`locate`] returned.
-    pub(in crate::runtime::volume) fn check_replaceable(
+    pub(in crate::data) fn check_replaceable(
         &self,
         path: &Path,
         weakest: Obstacle,
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<(), DataError> {
         self.obstacle(path)?.filter(|it| *it <= weakest).map_or(Ok(()), |obstacle| {
-            Err(RuntimeError::Volume(format!(
+            Err(DataError::Volume(format!(
                 "cannot replace {path:?}, because {obstacle}: bind a directory inside it"
             )))
         })
@@ -47,12 +47,12 @@ impl Volumes {
 
     /// Renames `staged`, which is synced and on the same mount, to the bind source. Safe to repeat
     /// while `staged` exists. Other files never have the new stamp, even after a crash.
-    pub(in crate::runtime::volume) fn publish_bind(
+    pub(in crate::data) fn publish_bind(
         &self,
         name: &str,
         staged: &Path,
         stamp: Option<Stamp>,
-    ) -> Result<Previous, RuntimeError> {
+    ) -> Result<Previous, DataError> {
         self.with_bind_locked(name, || {
             let (path, status) = locate(name)?;
             let store_stamp = |file: &Path| {
@@ -78,14 +78,14 @@ impl Volumes {
     }
 
     /// Calls `work` while no other thread renames this bind source.
-    pub(in crate::runtime::volume) fn with_bind_locked<T>(
+    pub(in crate::data) fn with_bind_locked<T>(
         &self,
         name: &str,
-        work: impl FnOnce() -> Result<T, RuntimeError>,
-    ) -> Result<T, RuntimeError> {
+        work: impl FnOnce() -> Result<T, DataError>,
+    ) -> Result<T, DataError> {
         let subject = format!("rename {name}");
         let turn = self.transfers.wait_for_turn(&subject);
-        let _turn = turn.map_err(|err| RuntimeError::Unavailable(err.to_string()))?;
+        let _turn = turn.map_err(|err| DataError::Unavailable(err.to_string()))?;
         work()
     }
 }
@@ -96,7 +96,7 @@ pub(crate) fn staging_name(operation: &str, name: &str) -> String {
 }
 
 /// Creates a private directory, or keeps the one that an earlier call has created.
-pub(crate) fn create_staging(path: &Path) -> Result<(), RuntimeError> {
+pub(crate) fn create_staging(path: &Path) -> Result<(), DataError> {
     path.parent().map_or(Ok(()), create_user_dir)?;
     let is_own = |found: fs::Metadata| {
         found.is_dir()
@@ -106,7 +106,7 @@ pub(crate) fn create_staging(path: &Path) -> Result<(), RuntimeError> {
     if !path.symlink_metadata().is_ok_and(is_own) {
         remove_tree(path)?;
     }
-    create_dir(path, 0o700)
+    Ok(create_dir(path, 0o700)?)
 }
 
 /// The owner that the file system gives a file which this process creates beside `path`. It is
@@ -119,7 +119,7 @@ fn owner_of_new_file(path: &Path) -> Option<u32> {
 }
 
 /// Creates a missing directory and its parents, with the owner of the directory above them.
-pub(crate) fn create_user_dir(path: &Path) -> Result<(), RuntimeError> {
+pub(crate) fn create_user_dir(path: &Path) -> Result<(), DataError> {
     let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
     create_user_dir(parent)?;
     create_dir(path, 0o755)?;
@@ -129,7 +129,7 @@ pub(crate) fn create_user_dir(path: &Path) -> Result<(), RuntimeError> {
 }
 
 /// Renames a path to its [`unused_name`], and returns the new path.
-pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, RuntimeError> {
+pub(crate) fn set_aside(path: &Path) -> Result<PathBuf, DataError> {
     let aside = unused_path(path);
     rename(path, &aside)?;
     log::warn!("keeping the previous {path:?} of this node as {aside:?}");
@@ -143,7 +143,7 @@ pub(super) fn set_differences_aside(
     staged: &Path,
     aside: &Path,
     kept: &[&str],
-) -> Result<(), RuntimeError> {
+) -> Result<(), DataError> {
     for entry in entries(path)? {
         let is_kept = kept.iter().any(|it| entry.to_string_lossy().starts_with(it));
         if !is_kept && !are_identical(&path.join(&entry), &staged.join(&entry)) {
@@ -156,20 +156,20 @@ pub(super) fn set_differences_aside(
 }
 
 /// Moves the entries of `staged` that a directory lacks into it.
-pub(super) fn add_missing(path: &Path, staged: &Path) -> Result<(), RuntimeError> {
+pub(super) fn add_missing(path: &Path, staged: &Path) -> Result<(), DataError> {
     let mut missing =
         entries(staged)?.into_iter().filter(|it| path.join(it).symlink_metadata().is_err());
     missing.try_for_each(|entry| rename(&staged.join(&entry), &path.join(&entry)))
 }
 
-pub(super) fn entries(path: &Path) -> Result<Vec<OsString>, RuntimeError> {
+pub(super) fn entries(path: &Path) -> Result<Vec<OsString>, DataError> {
     let names =
         fs::read_dir(path).and_then(|all| all.map(|entry| Ok(entry?.file_name())).collect());
     names.context("list", path)
 }
 
 /// Renames durably.
-pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), RuntimeError> {
+pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), DataError> {
     fs::rename(from, to).context("rename", from)?;
     to.parent().map_or(Ok(()), sync_dir)
 }

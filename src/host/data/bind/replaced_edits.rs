@@ -10,11 +10,11 @@ use skep_base::sync::Mutex;
 use skep_model::engine::volume::ReplacedEdit;
 use skep_model::volume_copy::Stamp;
 
-use crate::runtime::volume::Volumes;
-
 /// The last publication that has set edits aside, by the name of the bind.
 #[derive(Debug, Default)]
-pub(in crate::runtime::volume) struct ReplacedEdits(Mutex<BTreeMap<String, Publication>>);
+pub(in crate::data) struct ReplacedEdits {
+    publications: Mutex<BTreeMap<String, Publication>>,
+}
 
 #[derive(Debug)]
 struct Publication {
@@ -22,16 +22,10 @@ struct Publication {
     edits: Vec<ReplacedEdit>,
 }
 
-impl Volumes {
+impl ReplacedEdits {
     /// Logs and records those of the relative paths `edited` that are now in `aside`. A repeated
     /// publication adds to the list of its earlier attempts.
-    pub(super) fn record_replaced_edits(
-        &self,
-        name: &str,
-        stamp: Stamp,
-        edited: &[PathBuf],
-        aside: &Path,
-    ) {
+    pub(super) fn record(&self, name: &str, stamp: Stamp, edited: &[PathBuf], aside: &Path) {
         let mut edits = Vec::new();
         for relative in edited {
             let (path, new_path) = (join(Path::new(name), relative), join(aside, relative));
@@ -43,7 +37,7 @@ impl Volumes {
                 });
             }
         }
-        let mut publications = self.replaced_edits.0.lock();
+        let mut publications = self.publications.lock();
         let earlier = publications.remove(name).filter(|earlier| earlier.stamp_id == stamp.id);
         edits.extend(earlier.into_iter().flat_map(|earlier| earlier.edits));
         if !edits.is_empty() {
@@ -51,10 +45,10 @@ impl Volumes {
         }
     }
 
-    /// The edits that the publication of this node's current copy has set aside.
-    pub(in crate::runtime) fn replaced_edits(&self, name: &str) -> Vec<ReplacedEdit> {
-        let stamp_id = self.index.stamp(name).map(|stamp| stamp.id);
-        match self.replaced_edits.0.lock().get(name) {
+    /// The edits that the publication of the copy with this stamp has set aside.
+    pub(in crate::data) fn get(&self, name: &str, stamp: Option<Stamp>) -> Vec<ReplacedEdit> {
+        let stamp_id = stamp.map(|stamp| stamp.id);
+        match self.publications.lock().get(name) {
             Some(publication) if Some(publication.stamp_id) == stamp_id => {
                 publication.edits.clone()
             }

@@ -15,10 +15,11 @@ use skep_model::volume_copy::{Mismatch, Stamp};
 use skep_os::disk::state_file;
 
 use super::{local_inode, locate};
-use crate::runtime::error::RuntimeError;
-use crate::runtime::volume::claims::{StoredStamp, new_stamp};
-use crate::runtime::volume::{Volumes, failed};
-use crate::runtime::{data_status, fs_timeout};
+use crate::data::error::DataError;
+use crate::data::files::failed;
+use crate::data::volume::Volumes;
+use crate::data::volume::claims::{StoredStamp, new_stamp};
+use crate::data::{fs_timeout, status};
 
 const FILE: &str = "node/bind-stamps";
 const VERSION: u16 = 1;
@@ -35,12 +36,12 @@ impl Volumes {
         task: TaskId,
         mounts: &[Mount],
         claimed: &[String],
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<(), DataError> {
         for mount in mounts {
             let Some(name) = mount.host_path() else { continue };
             let is_claimed = claimed.contains(&name);
             if is_claimed || !mount.read_only {
-                self.check_transfers(task, &self.transfers.binds_around(&name))?;
+                self.transfers.admit_task(task, &self.transfers.binds_around(&name))?;
             }
             self.check_bind(&name, is_claimed)?;
         }
@@ -48,14 +49,14 @@ impl Volumes {
     }
 
     /// Fails if a claimed path is gone, because a short-syntax bind would create an empty one.
-    fn check_bind(&self, name: &str, needs_stamp: bool) -> Result<(), RuntimeError> {
+    fn check_bind(&self, name: &str, needs_stamp: bool) -> Result<(), DataError> {
         let may_be_claimed = self.are_claims_unknown() && may_hold_data(name);
         if self.claim(name).is_none() && !may_be_claimed {
             return Ok(());
         }
         self.check_confirmed(name)?;
         if locate(name)?.1.is_none() {
-            return Err(RuntimeError::WrongData {
+            return Err(DataError::WrongData {
                 name: name.to_owned(),
                 mismatch: Mismatch::Missing,
             });
@@ -65,10 +66,10 @@ impl Volumes {
 
     /// Gives a stamp to those of these paths that exist, and stores the generations that their
     /// claims issue. Writes nothing if the stamps are current.
-    pub(in crate::runtime) fn stamp_binds(&self, names: &[String]) {
+    pub(crate) fn stamp_binds(&self, names: &[String]) {
         for name in names {
             let Ok((_, Some(status))) = locate(name) else { continue };
-            let found = fs_timeout::access(name, |path| data_status::inspect(path, false));
+            let found = fs_timeout::access(name, |path| status::inspect(path, false));
             let inode = if found.is_ok_and(|it| !it.is_network) {
                 local_inode(&status)
             } else {
@@ -87,7 +88,7 @@ impl Volumes {
     }
 
     /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
-    pub(in crate::runtime::volume) fn refresh_bind_stamps(&self) {
+    pub(in crate::data) fn refresh_bind_stamps(&self) {
         let claimed = Vec::from_iter(self.current_claims().into_keys().filter(|it| is_bind(it)));
         self.stamp_binds(&claimed);
         self.record_standby_baselines(&claimed);
@@ -104,11 +105,11 @@ impl Volumes {
     }
 
     /// Stores a stamp with the path's inode number, or drops the stamp.
-    pub(in crate::runtime::volume) fn set_bind_stamp(
+    pub(in crate::data) fn set_bind_stamp(
         &self,
         name: &str,
         new: Option<(Stamp, u64)>,
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<(), DataError> {
         self.edit_bind_stamps(&|stamps| {
             stamps.remove(name);
             if let Some((stamp, inode)) = new {
@@ -118,7 +119,7 @@ impl Volumes {
         })
     }
 
-    pub(in crate::runtime::volume) fn reindex_binds(&self) {
+    pub(in crate::data) fn reindex_binds(&self) {
         log_err_chain!(
             error,
             self.edit_bind_stamps(&|_| {}),
@@ -127,7 +128,7 @@ impl Volumes {
     }
 
     /// Reads the stamps, writes them if `edit` changes them, and updates the index.
-    fn edit_bind_stamps(&self, edit: &dyn Fn(&mut Stamps)) -> Result<(), RuntimeError> {
+    fn edit_bind_stamps(&self, edit: &dyn Fn(&mut Stamps)) -> Result<(), DataError> {
         let (_guard, path) = (self.bind_stamps_lock.lock(), self.mounter.data_root.join(FILE));
         let stored: Stamps = match state_file::read(&path, Kind::BIND_STAMPS, VERSION) {
             Err(err) if err.is_damage() => {

@@ -16,16 +16,17 @@ use skep_model::volume::argument;
 
 use super::publish::set_aside;
 use super::{Obstacle, local_inode, locate};
-use crate::runtime::error::RuntimeError;
-use crate::runtime::volume::{Tasks, Volumes};
-use crate::runtime::{data_status, fs_timeout};
+use crate::data::error::DataError;
+use crate::data::tasks::{Mounts, Tasks};
+use crate::data::volume::Volumes;
+use crate::data::{fs_timeout, status};
 
 /// The file with which the user marks a directory as an outdated copy.
 const MARKER: &str = "OUTDATED-COPY";
 
 impl Volumes {
     /// Sets the superseded copies aside. Returns a warning for each one that stays.
-    pub(in crate::runtime) fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
+    pub fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
         let mut warnings = Vec::new();
         // A directory sorts before the paths inside it, which it takes along.
         for name in self.index.binds().iter().map(|it| &it.name) {
@@ -42,7 +43,7 @@ impl Volumes {
     }
 
     /// The warning about a superseded copy that `error` has left in place, if it needs one.
-    fn explain_outdated(&self, name: &str, error: &RuntimeError) -> Option<String> {
+    fn explain_outdated(&self, name: &str, error: &DataError) -> Option<String> {
         let arg = argument(name);
         let remedy = match locate(name) {
             Ok((path, Some(status))) if status.is_dir() => {
@@ -51,7 +52,7 @@ impl Volumes {
                 }
                 format!("To keep it, mark it with 'touch {arg}/{MARKER}' on this node")
             }
-            Err(RuntimeError::NotMounted { point, .. }) => {
+            Err(DataError::NotMounted { point, .. }) => {
                 let point = argument(&point.to_string_lossy());
                 format!("Run 'mount {point}' on this node, and skep renames it")
             }
@@ -70,13 +71,13 @@ impl Volumes {
     }
 
     /// The inode number of the live copy, if this node still has the superseded one.
-    pub(in crate::runtime::volume) fn superseded_by(&self, name: &str) -> Option<u64> {
+    pub(in crate::data) fn superseded_by(&self, name: &str) -> Option<u64> {
         let stamp = self.index.stamp(name)?;
         self.claim(name).filter(|it| it.stamp.id == stamp.id)?.superseded_by
     }
 
     /// Renames the path unless it is empty or shared with the new node, and drops its stamp.
-    fn retire(&self, name: &str, tasks: &dyn Tasks) -> Result<(), RuntimeError> {
+    fn retire(&self, name: &str, tasks: &dyn Tasks) -> Result<(), DataError> {
         if self.superseded_by(name).is_none() {
             return Ok(());
         }
@@ -88,14 +89,14 @@ impl Volumes {
 
     /// The path of a superseded copy, unless it is empty or shared with the new node. Fails if the
     /// path has to keep its name.
-    pub(in crate::runtime::volume) fn outdated_path(
+    pub(in crate::data) fn outdated_path(
         &self,
         name: &str,
         tasks: &dyn Tasks,
-    ) -> Result<Option<PathBuf>, RuntimeError> {
+    ) -> Result<Option<PathBuf>, DataError> {
         let Some(live_inode) = self.superseded_by(name) else { return Ok(None) };
         let (path, status) = locate(name)?;
-        let found = fs_timeout::access(name, |path| data_status::inspect(path, false))?;
+        let found = fs_timeout::access(name, |path| status::inspect(path, false))?;
         let is_outdated = status.is_some_and(|it| {
             ![it.ino(), local_inode(&it)].contains(&live_inode) && (it.is_dir() || it.len() > 0)
         });
@@ -108,10 +109,11 @@ impl Volumes {
             let reason = (self.obstacle(&path)?.map(|it| it.to_string()))
                 .or(live.map(|other| format!("a service claims {other:?} on this node")))
                 .or(tasks
-                    .mounting(name)?
+                    .mounting(&[name.to_owned()], Mounts::WithReadOnly)?
+                    .pop()
                     .filter(|_| !has_tool)
                     .map(|task| format!("task {task} uses it")));
-            return reason.map_or(Ok(Some(path)), |it| Err(RuntimeError::Volume(it)));
+            return reason.map_or(Ok(Some(path)), |it| Err(DataError::Volume(it)));
         }
         Ok(None)
     }

@@ -22,11 +22,12 @@ use skep_transfer::PassError;
 use skep_transfer::replica::Replica;
 use skep_transfer::rounds::Tree;
 
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::fs_timeout;
-use crate::runtime::volume::bind::publish::{create_staging, staging_name};
-use crate::runtime::volume::bind::{Obstacle, locate};
-use crate::runtime::volume::{Volumes, remove_tree};
+use super::Standbys;
+use crate::data::bind::publish::{create_staging, staging_name};
+use crate::data::bind::{Obstacle, locate};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::remove_tree;
+use crate::data::fs_timeout;
 
 /// The file system types that store all metadata, and so need no probe.
 const NATIVE_TYPES: [&str; 9] =
@@ -87,7 +88,7 @@ struct Sample {
     nanos: u32,
 }
 
-impl Volumes {
+impl Standbys {
     /// Fails if a promotion could not put the present copy in its place.
     pub(super) fn check_destinations(&self, request: &NodeRequest) -> Result<(), PassError> {
         let replica = Replica::open(self.replica_dir(&request.name))?;
@@ -96,7 +97,7 @@ impl Volumes {
         let mut disks = Vec::new();
         for name in request.data.iter().filter(|it| is_bind(it)) {
             let path = locate(name)?.0;
-            self.check_replaceable(&path, Obstacle::MountPoint)?;
+            self.volumes.check_replaceable(&path, Obstacle::MountPoint)?;
             let leftover = super::publish::staging_dir(request, name, &path);
             // An interrupted promotion may have left a copy that takes the room of the next.
             if leftover.exists() {
@@ -155,7 +156,7 @@ fn survey(
 }
 
 impl Disk {
-    fn find(path: &Path) -> Result<Self, RuntimeError> {
+    fn find(path: &Path) -> Result<Self, DataError> {
         let directory = path.ancestors().find(|it| it.exists()).unwrap_or(path);
         let inspect = || -> io::Result<Self> {
             let flags = rustix::fs::OFlags::DIRECTORY | rustix::fs::OFlags::CLOEXEC;
@@ -252,10 +253,7 @@ impl Disk {
 }
 
 /// Creates a file for each sample in a temporary directory. The inner error is that of a sample.
-fn store_samples(
-    scratch: &Path,
-    samples: &BTreeSet<Sample>,
-) -> Result<io::Result<()>, RuntimeError> {
+fn store_samples(scratch: &Path, samples: &BTreeSet<Sample>) -> Result<io::Result<()>, DataError> {
     remove_tree(scratch)?;
     create_staging(scratch)?;
     let mut numbered = samples.iter().enumerate();

@@ -8,11 +8,10 @@ use skep_model::volume::describe;
 use skep_transfer::PassError;
 use skep_transfer::replica::Replica;
 
-use super::turn_name;
-use crate::runtime::Runtime;
-use crate::runtime::volume::Volumes;
+use super::{Standbys, turn_name};
+use crate::data::tasks::Tasks;
 
-impl Volumes {
+impl Standbys {
     pub fn detached_copies(&self) -> Vec<DetachedCopy> {
         let describe = |Replica { state, .. }| {
             let time = state.points.last()?.time.to_string();
@@ -32,18 +31,22 @@ impl Volumes {
 
     /// Includes a copy whose promotion was interrupted.
     fn detached_replicas(&self) -> impl Iterator<Item = Replica> {
-        self.replicas()
-            .filter(|it| it.state.node != self.node_id() && it.directory.join("data").exists())
+        self.replicas().filter(|it| {
+            it.state.node != self.volumes.node_id() && it.directory.join("data").exists()
+        })
     }
-}
 
-impl Runtime {
     /// Deletes a detached copy for [`NodeAction::Discard`]. Otherwise publishes it, with
     /// [`NodeAction::AcceptDamage`] even if it is damaged.
-    pub fn change_detached(&self, name: &str, action: NodeAction) -> Result<(), PassError> {
-        let subject = turn_name(&self.volumes.replica_dir(name));
+    pub fn change_detached(
+        &self,
+        name: &str,
+        action: NodeAction,
+        tasks: &dyn Tasks,
+    ) -> Result<(), PassError> {
+        let subject = turn_name(&self.replica_dir(name));
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
-        let found = self.volumes.detached_replicas().find(|it| it.state.name == name);
+        let found = self.detached_replicas().find(|it| it.state.name == name);
         let missing = || format!("this node has no detached copy of {}", describe(name));
         let mut replica = found.ok_or_else(|| PassError::Failed(missing()))?;
         if action == NodeAction::AcceptDamage {
@@ -59,8 +62,8 @@ impl Runtime {
             last_change: 0,
         };
         if action != NodeAction::Discard {
-            self.publish_copy(&request)?;
+            self.publish_copy(&request, tasks)?;
         }
-        self.volumes.discard_copy(&request)
+        self.discard_copy(&request)
     }
 }

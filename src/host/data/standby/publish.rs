@@ -16,19 +16,23 @@ use skep_transfer::replica::Replica;
 use skep_transfer::rounds::{self, Applier, Tree, links};
 use skep_transfer::{PassError, Space};
 
-use crate::runtime::Runtime;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::pause::Mounts;
-use crate::runtime::volume::bind::publish::{create_staging, staging_name, unused_name};
-use crate::runtime::volume::bind::{Obstacle, locate};
-use crate::runtime::volume::claims::new_stamp;
-use crate::runtime::volume::transfer::sync_dir;
-use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, remove_tree};
+use super::Standbys;
+use crate::data::bind::publish::{create_staging, staging_name, unused_name};
+use crate::data::bind::{Obstacle, locate};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{remove_tree, sync_dir};
+use crate::data::tasks::{Mounts, Tasks};
+use crate::data::volume::claims::new_stamp;
+use crate::data::volume::{DATA_DIR, VolumeMetadata};
 
-impl Runtime {
+impl Standbys {
     /// Fails unless this node can publish a complete round of the standby.
-    pub(super) fn check_copy(&self, request: &NodeRequest) -> Result<Replica, PassError> {
-        let replica = self.volumes.complete_replica(self.volumes.replica_dir(&request.name))?;
+    pub(super) fn check_copy(
+        &self,
+        request: &NodeRequest,
+        tasks: &dyn Tasks,
+    ) -> Result<Replica, PassError> {
+        let replica = self.complete_replica(self.replica_dir(&request.name))?;
         if request.action == NodeAction::CheckCopy
             && replica.state.summary.source_clock < request.last_change
         {
@@ -38,7 +42,7 @@ impl Runtime {
         }
         super::check_writable(&replica.directory)?;
         // A mount of a parent directory keeps working when the files are replaced.
-        check_unused(&self.find_writers(&request.data, Mounts::Writable)?)?;
+        check_unused(&tasks.mounting(&request.data, Mounts::Writable)?)?;
         for name in &request.data {
             if replica.state.id != request.id || !replica.state.members.contains_key(name) {
                 return Err(PassError::Failed(format!(
@@ -53,10 +57,14 @@ impl Runtime {
         Ok(replica)
     }
 
-    pub(super) fn publish_copy(&self, request: &NodeRequest) -> Result<(), PassError> {
-        let mut replica = Replica::open(self.volumes.replica_dir(&request.name))?;
+    pub(super) fn publish_copy(
+        &self,
+        request: &NodeRequest,
+        tasks: &dyn Tasks,
+    ) -> Result<(), PassError> {
+        let mut replica = Replica::open(self.replica_dir(&request.name))?;
         if replica.state.promotion != Some(request.step) {
-            replica = self.check_copy(request)?;
+            replica = self.check_copy(request, tasks)?;
         }
         let mut staging = BTreeMap::new();
         let published = stage_binds(&replica, request, &mut staging)
@@ -98,12 +106,12 @@ impl Runtime {
                     .write(&staged)?;
                 tree.sync()?;
                 let _guard = volumes.lock.lock();
-                volumes.set_aside(name)?;
-                volumes.install(&staged, name, Stamp::of_move(request.step, name))?;
+                self.set_aside(name)?;
+                self.install(&staged, name, Stamp::of_move(request.step, name))?;
             }
         }
         // An unfinished restore concerned the files that were set aside.
-        remove_tree(&volumes.restore_dir(request))?;
+        remove_tree(&self.restore_dir(request))?;
         sync_dir(&volumes.root)?;
         if request.action == NodeAction::PublishWithHistory {
             log_err!(warn, replica.keep_history(), "cannot keep the history of a promoted copy");
@@ -154,27 +162,22 @@ fn stage_binds(
     Ok(())
 }
 
-impl Volumes {
+impl Standbys {
     /// Makes a directory with `_data` the volume `name`. The caller holds the lock.
-    pub(super) fn install(
-        &self,
-        staged: &Path,
-        name: &str,
-        stamp: Stamp,
-    ) -> Result<(), RuntimeError> {
-        let volume_dir = self.root.join(name);
-        self.write_stamp(staged, stamp)?;
+    pub(super) fn install(&self, staged: &Path, name: &str, stamp: Stamp) -> Result<(), DataError> {
+        let volume_dir = self.volumes.root.join(name);
+        self.volumes.write_stamp(staged, stamp)?;
         fs::set_permissions(staged, fs::Permissions::from_mode(0o701))
             .and_then(|()| fs::rename(staged, &volume_dir))
             .context("create the volume", &volume_dir)?;
-        let synced = sync_dir(&self.root);
-        self.reindex(name);
+        let synced = sync_dir(&self.volumes.root);
+        self.volumes.reindex(name);
         synced
     }
 
     /// Renames an existing volume. Without its labels, no project removes or adopts it.
-    fn set_aside(&self, name: &str) -> Result<(), RuntimeError> {
-        let volume_dir = self.root.join(name);
+    fn set_aside(&self, name: &str) -> Result<(), DataError> {
+        let volume_dir = self.volumes.root.join(name);
         if volume_dir.symlink_metadata().is_err() {
             return Ok(());
         }

@@ -18,29 +18,30 @@ use skep_transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
 use skep_transfer::rounds::{self, Applier, Discard, RootFilter, Sink, Tree, links};
 use skep_transfer::{Channel, Message, PassError, Space};
 
-use super::{reserve, turn_name};
-use crate::runtime::Runtime;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::bind::locate;
-use crate::runtime::volume::bind::publish::create_user_dir;
-use crate::runtime::volume::claims::new_stamp;
-use crate::runtime::volume::transfer::sync_dir;
-use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name, remove_tree};
+use super::{Standbys, reserve, turn_name};
+use crate::data::bind::locate;
+use crate::data::bind::publish::create_user_dir;
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{remove_tree, sync_dir};
+use crate::data::tasks::{Mounts, Tasks};
+use crate::data::volume::claims::new_stamp;
+use crate::data::volume::{DATA_DIR, VolumeMetadata, Volumes, check_name};
+use crate::fs::create_dir;
 
 const RESTORES_DIR: &str = "_restores";
 
-impl Runtime {
+impl Standbys {
     pub(super) fn receive_restore(
         &self,
         request: &NodeRequest,
         channel: &mut Channel<'_>,
+        tasks: &dyn Tasks,
     ) -> Result<(), PassError> {
-        let (volumes, directory) = (&self.volumes, self.volumes.restore_dir(request));
-        super::publish::check_unused(&self.running_writers(&request.data)?)?;
+        let (volumes, directory) = (&self.volumes, self.restore_dir(request));
+        super::publish::check_unused(&tasks.mounting(&request.data, Mounts::WithParents)?)?;
         request.data.iter().try_for_each(|it| super::check_writable(&volumes.location(it)))?;
         // A deposed leader must not replace the changes of a restore that has begun.
-        if volumes.last_restore(request).is_some_and(|(_, step)| step > request.step) {
+        if self.last_restore(request).is_some_and(|(_, step)| step > request.step) {
             return Err(PassError::Failed("a later restore has begun".to_owned()));
         }
         remove_tree(&directory)?;
@@ -50,10 +51,7 @@ impl Runtime {
         let (mut space, mut bytes) = (Space::unsized_copy(&disk, reserve()), 0);
         let mut changes =
             SegmentWriter::create(directory.join(format!("staged-{}", request.step)))?;
-        links::split(
-            &volumes.live_tree(&request.data, Some(&volumes.empty_dir()?))?,
-            &mut changes,
-        )?;
+        links::split(&self.live_tree(&request.data, Some(&self.empty_dir()?))?, &mut changes)?;
         loop {
             match channel.receive()? {
                 Message::Change(change) => changes.write(change, channel.data())?,
@@ -67,9 +65,7 @@ impl Runtime {
         Space::check(&disk, None, bytes, 0)?;
         changes.finish()
     }
-}
 
-impl Volumes {
     pub(super) fn send_restore(
         &self,
         request: &NodeRequest,
@@ -109,7 +105,8 @@ impl Volumes {
                 rename(&staged, &applying)?;
             }
             let is_applying = exists(&applying)?;
-            let data = create_missing(self, &request.data, is_applying.then_some(&applying))?;
+            let data =
+                create_missing(&self.volumes, &request.data, is_applying.then_some(&applying))?;
             let tree = self.live_tree(&data, None)?;
             if is_applying {
                 read_segment(&applying, &mut Applier::for_replay(&tree))?;
@@ -124,37 +121,38 @@ impl Volumes {
             }
             Ok(())
         };
-        self.standbys.restores.fetch_add(1, Ordering::SeqCst);
+        self.restores.fetch_add(1, Ordering::SeqCst);
         let result = apply();
-        self.standbys.restores.fetch_add(1, Ordering::SeqCst);
+        self.restores.fetch_add(1, Ordering::SeqCst);
         result.map_err(retry)
     }
 
     /// Fails unless a round may read this data. A restore can bring a volume's deleted files back.
     pub(super) fn check_sources(&self, data: &[String], reason: Reason) -> Result<(), PassError> {
         if reason != Reason::Restore {
-            return self.check_claims(data).map_err(|error| match error {
-                RuntimeError::WrongData { name, mismatch } => {
+            return self.volumes.check_claims(data).map_err(|error| match error {
+                DataError::WrongData { name, mismatch } => {
                     PassError::Failed(mismatch.explain_with(&name, "this node", true))
                 }
                 error => error.into(),
             });
         }
-        data.iter().filter(|it| !self.lacks_only_files(it)).try_for_each(|name| {
-            if !is_bind(name) && self.has_lost(name) {
+        data.iter().filter(|it| !self.volumes.lacks_only_files(it)).try_for_each(|name| {
+            if !is_bind(name) && self.volumes.has_lost(name) {
                 return Err(PassError::Failed(format!(
                     "volume {name:?} is gone: use its standby with 'skep volume promote {name}'"
                 )));
             }
-            Ok(self.check_claims(std::slice::from_ref(name))?)
+            Ok(self.volumes.check_claims(std::slice::from_ref(name))?)
         })
     }
 
     /// Stands for a missing member until a restore creates it. If the restore fails before
     /// that, no task starts on an empty directory.
-    pub(super) fn empty_dir(&self) -> Result<PathBuf, RuntimeError> {
-        let path = self.root.join(RESTORES_DIR).join("empty");
-        create_dir(&path, 0o700).map(|()| path)
+    pub(super) fn empty_dir(&self) -> Result<PathBuf, DataError> {
+        let path = self.volumes.root.join(RESTORES_DIR).join("empty");
+        create_dir(&path, 0o700)?;
+        Ok(path)
     }
 
     /// The restore points that this node has of a volume or bind source, oldest first.
@@ -178,7 +176,7 @@ impl Volumes {
         allows_damage: bool,
     ) -> Result<(), PassError> {
         check_name(new)?;
-        let check_new = || match self.root.join(new).symlink_metadata() {
+        let check_new = || match self.volumes.root.join(new).symlink_metadata() {
             Ok(_) => Err(PassError::Failed(format!("volume {new} exists: choose another name"))),
             Err(_) => Ok(()),
         };
@@ -188,7 +186,7 @@ impl Volumes {
             PassError::Failed(format!("this node has no standby copy of {}", describe(name)))
         })?;
         let subject = turn_name(&directory);
-        let _turn = self.transfers.wait_for_turn(&subject)?;
+        let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
         let replica = match self.complete_replica(directory.clone()) {
             Err(error) if allows_damage => {
                 log::warn!("the user accepts that {error}");
@@ -196,7 +194,7 @@ impl Volumes {
             }
             result => result?,
         };
-        let staged = self.trash_path();
+        let staged = self.volumes.trash_path();
         let restore = || {
             let (point, mut data) = (replica.point(number)?, staged.join(DATA_DIR));
             create_dir(&staged, 0o700)?;
@@ -214,7 +212,7 @@ impl Volumes {
             links::join(&tree)?;
             VolumeMetadata { created_us: clock::wall().0, ..<_>::default() }.write(&staged)?;
             tree.sync()?;
-            let _guard = self.lock.lock();
+            let _guard = self.volumes.lock.lock();
             check_new()?;
             Ok(self.install(&staged, new, new_stamp())?)
         };
@@ -255,7 +253,7 @@ impl Volumes {
     }
 
     pub(super) fn restore_dir(&self, request: &NodeRequest) -> PathBuf {
-        self.root.join(RESTORES_DIR).join(Tree::key(&request.name))
+        self.volumes.root.join(RESTORES_DIR).join(Tree::key(&request.name))
     }
 }
 
@@ -304,19 +302,19 @@ mod tests {
     #[test]
     fn a_late_request_neither_applies_nor_copies_a_later_restore() {
         let root = std::env::temp_dir().join(format!("skep-late-restore-{}", std::process::id()));
-        let volumes = Volumes::for_test(root.clone());
+        let standbys = Standbys::new(Volumes::for_test(root.clone()).into());
         let request = |step| {
             let (name, action) = ("data".to_owned(), NodeAction::ApplyRestore);
             NodeRequest { id: 1, step, name, data: Vec::new(), action, last_change: 0 }
         };
-        let directory = volumes.restore_dir(&request(0));
+        let directory = standbys.restore_dir(&request(0));
         fs::create_dir_all(&directory).unwrap();
         SegmentWriter::create(directory.join("staged-5")).unwrap().finish().unwrap();
-        assert!(volumes.apply_restore(&request(4)).is_err());
-        volumes.apply_restore(&request(6)).unwrap();
-        volumes.check_not_restoring(&request(1)).unwrap();
+        assert!(standbys.apply_restore(&request(4)).is_err());
+        standbys.apply_restore(&request(6)).unwrap();
+        standbys.check_not_restoring(&request(1)).unwrap();
         fs::rename(directory.join("done-6"), directory.join("applying-6")).unwrap();
-        assert!(volumes.check_not_restoring(&request(1)).is_err());
+        assert!(standbys.check_not_restoring(&request(1)).is_err());
         fs::remove_dir_all(root).unwrap();
     }
 }

@@ -18,29 +18,35 @@ use skep_transfer::replica::{Replica, State};
 use skep_transfer::rounds::{self, Applier, Index, Tree};
 use skep_transfer::{Channel, PassError, Space};
 
-use super::{reserve, turn_name};
-use crate::runtime::Runtime;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::volume::bind::locate;
-use crate::runtime::volume::bind::publish::{create_staging, rename, staging_name};
-use crate::runtime::volume::{DATA_DIR, Tasks, Volumes, remove_tree, to_wall};
+use super::{Standbys, reserve, turn_name};
+use crate::data::bind::locate;
+use crate::data::bind::publish::{create_staging, rename, staging_name};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{remove_tree, to_wall};
+use crate::data::tasks::Tasks;
+use crate::data::volume::DATA_DIR;
 
 /// The leader marks a bind source as superseded once the new holder has reported its copy. Without
 /// the mark after this many polls, the path is copied and stays.
 const CLAIM_POLLS_MAX: usize = 300;
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl Runtime {
-    pub(super) fn reuse_files(&self, request: &NodeRequest, written: u64) -> Result<(), PassError> {
+impl Standbys {
+    pub(super) fn reuse_files(
+        &self,
+        request: &NodeRequest,
+        written: u64,
+        tasks: &dyn Tasks,
+    ) -> Result<(), PassError> {
         let volumes = &self.volumes;
-        let mut replica = Replica::open(volumes.replica_dir(&request.name))?;
+        let mut replica = Replica::open(self.replica_dir(&request.name))?;
         if replica.state.id == request.id && replica.is_complete() {
             return Ok(());
         }
         let state = replica.received_history(request.id)?;
         let state =
             state.ok_or_else(|| PassError::Failed("the history has not arrived".to_owned()))?;
-        volumes.await_release(&request.data, written)?;
+        self.await_release(&request.data, written)?;
         let last_round = state.summary.source_clock.saturating_add(Index::new()?.write_time);
         let mut moves = Vec::new();
         // All that is likely to fail precedes the first move.
@@ -49,9 +55,9 @@ impl Runtime {
             if target.exists() && !volumes.location(name).exists() {
                 continue;
             }
-            let tree = volumes.old_tree(name)?;
+            let tree = self.old_tree(name)?;
             let has_links = check_unchanged(&tree, name, last_round)?;
-            let source = self.movable_path(name)?;
+            let source = self.movable_path(name, tasks)?;
             // A copy stores hard links as placeholders.
             if !target.exists()
                 && (has_links || !source.as_ref().is_some_and(|it| can_rename(name, it, &target)))
@@ -61,32 +67,26 @@ impl Runtime {
             }
             moves.extend(source.map(|source| (name, source, target)));
         }
-        volumes.await_release(&request.data, 0)?;
+        self.await_release(&request.data, 0)?;
         for (name, source, target) in moves {
-            volumes.take_files(name, &source, &target)?;
+            self.take_files(name, &source, &target)?;
         }
         for name in &request.data {
-            log_err_chain!(
-                warn,
-                volumes.remove_remains(name),
-                "cannot clean up after a switchover"
-            );
+            log_err_chain!(warn, self.remove_remains(name), "cannot clean up after a switchover");
         }
         replica.commit_history(state)
     }
 
     /// `None` if the files have to stay where they are.
-    fn movable_path(&self, name: &str) -> Result<Option<PathBuf>, RuntimeError> {
+    fn movable_path(&self, name: &str, tasks: &dyn Tasks) -> Result<Option<PathBuf>, DataError> {
         if is_bind(name) {
-            return Ok(self.volumes.outdated_path(name, self).unwrap_or_default());
+            return Ok(self.volumes.outdated_path(name, tasks).unwrap_or_default());
         }
         let is_movable =
-            self.running_with(name)?.is_none() && self.volumes.open_plain_data(name).is_ok();
+            tasks.running_with(name)?.is_none() && self.volumes.open_plain_data(name).is_ok();
         Ok(is_movable.then(|| self.volumes.data_dir(name)))
     }
-}
 
-impl Volumes {
     pub(super) fn send_history(
         &self,
         request: &NodeRequest,
@@ -94,7 +94,7 @@ impl Volumes {
     ) -> Result<(), PassError> {
         // The claims have arrived before the files. The old holder waits for their generation, which
         // no task stores while the services are stopped.
-        self.persist_claims();
+        self.volumes.persist_claims();
         let replica = Replica::open(self.replica_dir(&request.name))?;
         if !replica.has_history_for(request.id) {
             return Err(PassError::Failed("the history no longer exists".to_owned()));
@@ -110,12 +110,14 @@ impl Volumes {
         request: &NodeRequest,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        self.standbys.received.lock().remove(&request.name);
+        self.received.lock().remove(&request.name);
         let mut empty = State::default();
-        (empty.id, empty.name, empty.node) = (request.id, request.name.clone(), self.node_id());
+        empty.id = request.id;
+        empty.name.clone_from(&request.name);
+        empty.node = self.volumes.node_id();
         let mut replica = Replica::open(self.replica_dir(&request.name))?;
         let memory = replica.receive_history(empty, reserve(), channel)?;
-        self.standbys.received.lock().insert(request.name.clone(), memory);
+        self.received.lock().insert(request.name.clone(), memory);
         Ok(())
     }
 
@@ -123,7 +125,7 @@ impl Volumes {
     pub(super) fn drop_kept_history(&self, request: &NodeRequest) -> Result<(), PassError> {
         let directory = self.replica_dir(&request.name);
         let subject = turn_name(&directory);
-        let _turn = self.transfers.wait_for_turn(&subject)?;
+        let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
         let replica = Replica::open(directory)?;
         if replica.has_history_for(request.id) { replica.clear() } else { Ok(()) }
     }
@@ -131,16 +133,16 @@ impl Volumes {
     /// Waits for the claims that follow the switchover. Fails if services may use the data here.
     fn await_release(&self, data: &[String], written: u64) -> Result<(), PassError> {
         let is_claimed =
-            |name: &String| self.claim(name).is_some_and(|it| it.superseded_by.is_none());
+            |name: &String| self.volumes.claim(name).is_some_and(|it| it.superseded_by.is_none());
         let is_pending = |(name, bit): (&String, u32)| {
-            let needs_mark = written & (1 << bit) != 0 && self.index.stamp(name).is_some();
-            is_claimed(name) || (needs_mark && self.superseded_by(name).is_none())
+            let needs_mark = written & (1 << bit) != 0 && self.volumes.index.stamp(name).is_some();
+            is_claimed(name) || (needs_mark && self.volumes.superseded_by(name).is_none())
         };
         for _ in (0..CLAIM_POLLS_MAX).take_while(|_| data.iter().zip(0..u64::BITS).any(is_pending))
         {
             std::thread::sleep(CLAIM_POLL_INTERVAL);
         }
-        if !self.are_claims_confirmed() {
+        if !self.volumes.are_claims_confirmed() {
             return Err(PassError::Busy("the leader has not sent the claims yet".to_owned()));
         }
         data.iter().find(|it| is_claimed(it)).map_or(Ok(()), |name| {
@@ -157,31 +159,31 @@ impl Volumes {
     }
 
     /// Renames the files into the copy, or out of sight if the copy already has them.
-    fn take_files(&self, name: &str, source: &Path, target: &Path) -> Result<(), RuntimeError> {
+    fn take_files(&self, name: &str, source: &Path, target: &Path) -> Result<(), DataError> {
         let take = || {
             let hidden = hidden_path(name, source);
             remove_tree(&hidden)?;
             rename(source, if target.exists() { &hidden } else { target })
         };
         if is_bind(name) {
-            return self.with_bind_locked(name, take);
+            return self.volumes.with_bind_locked(name, take);
         }
-        let _guard = self.lock.lock();
+        let _guard = self.volumes.lock.lock();
         take()
     }
 
     /// Deletes what [`Self::take_files`] has left of a member, also before a crash.
-    fn remove_remains(&self, name: &str) -> Result<(), RuntimeError> {
+    fn remove_remains(&self, name: &str) -> Result<(), DataError> {
         if is_bind(name) {
             let (path, None) = locate(name)? else { return Ok(()) };
             remove_tree(&hidden_path(name, &path))?;
-            return self.set_bind_stamp(name, None);
+            return self.volumes.set_bind_stamp(name, None);
         }
-        let guard = self.lock.lock();
-        if self.get(name).is_some() || !self.root.join(name).exists() {
+        let guard = self.volumes.lock.lock();
+        if self.volumes.get(name).is_some() || !self.volumes.root.join(name).exists() {
             return Ok(());
         }
-        remove_tree(&self.detach(name, guard)?)
+        remove_tree(&self.volumes.detach(name, guard)?)
     }
 }
 

@@ -10,16 +10,17 @@ use skep_model::volume_copy::Stamp;
 use skep_transfer::PassError;
 
 use super::rounds::Memory;
+use super::session::{Session, refusal};
 use super::state::Phase;
-use super::{Session, refusal};
-use crate::runtime::data_status;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::volume::DATA_DIR;
-use crate::runtime::volume::bind::locate;
-use crate::runtime::volume::bind::publish::{Previous, rename, set_aside, staging_name};
+use super::target::discard_staging;
+use crate::data::bind::locate;
+use crate::data::bind::publish::{Previous, rename, set_aside, staging_name};
+use crate::data::error::{DataError, IoContext};
+use crate::data::status;
+use crate::data::volume::DATA_DIR;
 
 /// The directory with the staging copy and the scratch space.
-pub(super) fn staging(name: &str) -> Result<PathBuf, RuntimeError> {
+pub(super) fn staging(name: &str) -> Result<PathBuf, DataError> {
     Ok(locate(name)?.0.with_file_name(staging_name("move", name)))
 }
 
@@ -35,7 +36,8 @@ impl Session<'_> {
         } else if volumes.index.stamp(self.name).is_none_or(|it| it.id != stamp.id) {
             return Err(refusal(&format!("the verified copy in {staging:?} was deleted")));
         }
-        let removed = volumes.discard_staging(
+        let removed = discard_staging(
+            volumes,
             volumes.transfers.lock(),
             self.name,
             self.state(Phase::Published),
@@ -45,11 +47,11 @@ impl Session<'_> {
     }
 
     /// Sets a published copy aside that no task has used, and brings back what it has replaced.
-    pub(super) fn unpublish_bind(&self, previous: &Previous) -> Result<(), RuntimeError> {
+    pub(super) fn unpublish_bind(&self, previous: &Previous) -> Result<(), DataError> {
         self.volumes.with_bind_locked(self.name, || {
             let path = locate(self.name)?.0;
             // On a shared file system, the source's tasks use the published files.
-            if *previous != Previous::Kept && !data_status::inspect(&path, false)?.is_network {
+            if *previous != Previous::Kept && !status::inspect(&path, false)?.is_network {
                 set_aside(&path)?;
                 if let Previous::SetAside(aside) = previous {
                     rename(aside, &path)?;

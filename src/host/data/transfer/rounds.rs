@@ -1,6 +1,6 @@
 //! Copies a moving volume in rounds, so that its final copy reads only the files that have changed.
 //!
-//! A move uses the stateless passes of `host::transfer` instead if one of its three nodes runs a
+//! A move uses the stateless passes of `skep_transfer` instead if one of its three nodes runs a
 //! release without rounds, if the volume does not suit them, or if the source has lost its index.
 //! A single file always moves in rounds.
 
@@ -11,8 +11,8 @@ use skep_transfer::rounds::exchange::{self, RoundMessage};
 use skep_transfer::rounds::{Applier, Index, Source, Tree, links};
 use skep_transfer::{Channel, Message, PassError, Space, Usage};
 
-use super::{Session, refusal};
-use crate::runtime::volume::bind::publish::Previous;
+use super::session::{Session, refusal};
+use crate::data::bind::publish::Previous;
 
 /// What a node remembers between the requests of a move.
 #[derive(Debug)]

@@ -7,10 +7,11 @@ use skep_transfer::rounds::Index;
 use skep_transfer::{Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
 
 use super::rounds::Memory;
-use super::state::{Phase, sync_dir};
-use super::{Session, refusal};
-use crate::runtime::volume::archive::VolumeContent;
-use crate::runtime::volume::{VolumeMetadata, fill, has_options, remove_tree};
+use super::session::{Session, refusal};
+use super::state::Phase;
+use crate::data::archive::VolumeContent;
+use crate::data::files::{remove_tree, sync_dir};
+use crate::data::volume::{VolumeMetadata, fill, has_options};
 
 impl Session<'_> {
     fn open_source(&self) -> Result<(VolumeContent, VolumeMetadata), PassError> {

@@ -13,13 +13,12 @@ use skep_base::id::{ClusterId, TaskId};
 use skep_base::sync::Mutex;
 use skep_model::volume::is_bind;
 use skep_os::disk::state_file;
-use skep_os::disk::{Disk as _, HostDisk};
 use skep_transfer::rounds::Tree;
 use skep_transfer::{PassError, Request};
 
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::{failed, to_wall};
+use crate::data::error::DataError;
+use crate::data::files::{failed, sync_dir, to_wall};
+use crate::fs::create_dir;
 
 const STATE_FILE: &str = "state";
 const PATH_FILE: &str = "path";
@@ -91,7 +90,7 @@ impl State {
 
 /// The transfers of one data root.
 #[derive(Debug)]
-pub(in crate::runtime::volume) struct Transfers {
+pub struct Transfers {
     root: PathBuf,
     table: Mutex<Table>,
     request_ended: Condvar,
@@ -122,7 +121,7 @@ impl Drop for Turn<'_> {
 
 impl Transfers {
     /// Loads the states below `root`, which need not exist.
-    pub(in crate::runtime::volume) fn open(root: PathBuf) -> Self {
+    pub(in crate::data) fn open(root: PathBuf) -> Self {
         let mut table = Table::default();
         for entry in std::fs::read_dir(&root).into_iter().flatten().flatten() {
             let name = std::fs::read_to_string(entry.path().join(PATH_FILE))
@@ -137,7 +136,7 @@ impl Transfers {
     }
 
     /// Whether a move may still remove or replace the volume without reading it again.
-    pub(in crate::runtime::volume) fn is_moving(&self, volume: &str) -> bool {
+    pub(in crate::data) fn is_moving(&self, volume: &str) -> bool {
         let table = self.lock();
         let state = table.states.get(volume).filter(|state| !state.is_abandoned());
         let is_final =
@@ -146,7 +145,7 @@ impl Transfers {
     }
 
     /// The bind sources that have had a move, and are or contain this path.
-    pub(in crate::runtime::volume) fn binds_around(&self, path: &str) -> Vec<String> {
+    pub(in crate::data) fn binds_around(&self, path: &str) -> Vec<String> {
         self.lock().states.keys().filter(|it| Path::new(path).starts_with(it)).cloned().collect()
     }
 
@@ -239,7 +238,7 @@ impl Transfers {
         table: &mut Table,
         volume: &str,
         state: State,
-    ) -> Result<(), RuntimeError> {
+    ) -> Result<(), DataError> {
         let directory = self.directory(volume);
         if !directory.exists() {
             create_dir(&self.root, 0o700)?;
@@ -270,8 +269,4 @@ impl Transfers {
             table.states.insert(volume.to_owned(), state);
         }
     }
-}
-
-pub(crate) fn sync_dir(path: &Path) -> Result<(), RuntimeError> {
-    HostDisk.sync_dir(path).context("sync", path)
 }

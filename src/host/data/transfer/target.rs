@@ -15,15 +15,17 @@ use skep_model::volume::is_bind;
 use skep_model::volume_copy::Stamp;
 use skep_transfer::{Channel, Message, PassError, Space, WITH_ROUNDS};
 
+use super::bind;
 use super::rounds::Memory;
-use super::state::{Phase, State, Table, Transfers, sync_dir};
-use super::{Session, bind, refusal};
+use super::session::{Session, refusal};
+use super::state::{Phase, State, Table, Transfers};
+use crate::data::bind::Obstacle;
+use crate::data::bind::publish::create_staging;
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{is_empty, remove_tree, sync_dir};
+use crate::data::volume::{DATA_DIR, VolumeMetadata, Volumes};
+use crate::fs::create_dir;
 use crate::images::Limits;
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::overlay::create_dir;
-use crate::runtime::volume::bind::Obstacle;
-use crate::runtime::volume::bind::publish::create_staging;
-use crate::runtime::volume::{DATA_DIR, VolumeMetadata, Volumes, is_empty, remove_tree};
 
 const STAGING_DIR: &str = "volume";
 const SCRATCH_DIR: &str = "links";
@@ -142,60 +144,40 @@ impl Session<'_> {
     }
 }
 
-impl Volumes {
-    /// Completes the state changes that a crash has interrupted.
-    pub(in crate::runtime::volume) fn recover_transfers(&self) {
-        let mut table = self.transfers.lock();
-        for (name, state) in table.states.clone() {
-            let is_staged = self.transfers.staging(&name).exists();
-            if matches!(state.phase, Phase::Verified { .. }) && !is_staged {
-                let phase =
-                    if self.get(&name).is_some() { Phase::Published } else { Phase::Aborted };
-                self.transfers.force(&mut table, &name, state.with(phase));
-            }
-        }
+/// Sets the state and deletes the staging copy, if there is one.
+pub(super) fn discard_staging(
+    volumes: &Volumes,
+    mut table: MutexGuard<'_, Table>,
+    name: &str,
+    state: State,
+) -> Result<(), DataError> {
+    volumes.transfers.force(&mut table, name, state);
+    if is_bind(name) {
         drop(table);
-        Transfers::watch_for_expiry(&self.transfers);
+        return volumes.transfers.remove_data(name);
     }
-
-    /// Deletes the staging copy that a move has left on this node, unless a request is using it.
-    ///
-    /// # Errors
-    /// If the copy cannot be deleted.
-    pub fn remove_staging_copy(&self, name: &str) -> Result<(), RuntimeError> {
-        let table = self.transfers.lock();
-        let aborted = table.states.get(name).map(|state| state.with(Phase::Aborted));
-        match aborted {
-            Some(state)
-                if !table.requests.contains_key(name) && self.transfers.staging(name).exists() =>
-            {
-                self.discard_staging(table, name, state)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// Sets the state and deletes the staging copy, if there is one.
-    pub(super) fn discard_staging(
-        &self,
-        mut table: MutexGuard<'_, Table>,
-        name: &str,
-        state: State,
-    ) -> Result<(), RuntimeError> {
-        self.transfers.force(&mut table, name, state);
-        if is_bind(name) {
-            drop(table);
-            return self.transfers.remove_data(name);
-        }
-        let paths = self.transfers.data_paths(name).into_iter().filter(|path| path.exists());
-        let trash: Result<Vec<_>, _> = paths.map(|path| self.move_to_trash(&path)).collect();
-        drop(table);
-        trash?.iter().try_for_each(|path| remove_tree(path))
-    }
+    let paths = volumes.transfers.data_paths(name).into_iter().filter(|path| path.exists());
+    let trash: Result<Vec<_>, _> = paths.map(|path| volumes.move_to_trash(&path)).collect();
+    drop(table);
+    trash?.iter().try_for_each(|path| remove_tree(path))
 }
 
 impl Transfers {
-    fn staging(&self, name: &str) -> PathBuf {
+    /// Completes the state changes that a crash has interrupted.
+    pub(in crate::data) fn recover(self: &Arc<Self>, volume_exists: &dyn Fn(&str) -> bool) {
+        let mut table = self.lock();
+        for (name, state) in table.states.clone() {
+            let is_staged = self.staging(&name).exists();
+            if matches!(state.phase, Phase::Verified { .. }) && !is_staged {
+                let phase = if volume_exists(&name) { Phase::Published } else { Phase::Aborted };
+                self.force(&mut table, &name, state.with(phase));
+            }
+        }
+        drop(table);
+        Self::watch_for_expiry(self);
+    }
+
+    pub(super) fn staging(&self, name: &str) -> PathBuf {
         self.directory(name).join(STAGING_DIR)
     }
 
@@ -204,7 +186,7 @@ impl Transfers {
     }
 
     /// Deletes a staging copy. That of a bind source comes first, so that a failure is retried.
-    fn remove_data(&self, name: &str) -> Result<(), RuntimeError> {
+    fn remove_data(&self, name: &str) -> Result<(), DataError> {
         if is_bind(name) && self.staging(name).exists() {
             remove_tree(&bind::staging(name)?)?;
         }

@@ -6,38 +6,25 @@
 use std::path::Path;
 
 use skep_base::id::TaskId;
-use skep_model::service::{Labels, Mount, MountKind};
+use skep_model::service::Labels;
 use skep_model::volume::is_anonymous;
 use skep_os::disk::{Disk as _, HostDisk};
 
-use super::{VolumeMetadata, VolumeUser, Volumes, check_name, is_user, read_list, write_list};
-use crate::runtime::Runtime;
-use crate::runtime::error::{IoContext, RuntimeError};
-
-impl Runtime {
-    /// Makes the task's anonymous volume at the target of `mount` the volume that `mount` names.
-    /// Does nothing if there is none.
-    pub fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
-        let MountKind::Volume { name, labels, .. } = &mount.kind else { return Ok(()) };
-        let list = self.paths(task).volumes();
-        let others =
-            || Ok(self.live_volume_users()?.into_iter().filter(|it| it.0 != task).collect());
-        let owner = self.container_of(task).unwrap_or(task);
-        self.volumes.adopt(owner, &mount.target, (name, labels), &list, others)
-    }
-}
+use super::{VolumeMetadata, Volumes, check_name, read_list, write_list};
+use crate::data::error::{DataError, IoContext};
+use crate::data::tasks::VolumeUser;
 
 impl Volumes {
     /// `list` is the task's list of volumes. A volume that already has the name dates from before a
     /// rollback of the node, and is kept under another name, unless one of `users` has it.
-    pub(super) fn adopt(
+    pub(crate) fn adopt(
         &self,
         task: TaskId,
         target: &str,
         (name, labels): (&str, &Labels),
         list: &Path,
-        users: impl FnOnce() -> Result<Vec<VolumeUser>, RuntimeError>,
-    ) -> Result<(), RuntimeError> {
+        users: impl FnOnce() -> Result<Vec<VolumeUser>, DataError>,
+    ) -> Result<(), DataError> {
         let anonymous = Self::anonymous_name(task, target);
         let (old, new) = (self.root.join(&anonymous), self.root.join(name));
         let _guard = self.lock.lock();
@@ -45,8 +32,9 @@ impl Volumes {
             return Ok(());
         }
         check_name(name)?;
-        if let Some((user, _)) = users()?.iter().find(|it| it.0 != task && is_user(it, name)) {
-            return Err(RuntimeError::Volume(format!("task {user} already uses volume {name}")));
+        let is_other_user = |user: &VolumeUser| user.task != task && user.uses(name);
+        if let Some(VolumeUser { task: user, .. }) = users()?.into_iter().find(is_other_user) {
+            return Err(DataError::Volume(format!("task {user} already uses volume {name}")));
         }
         if new.exists() {
             let earlier = format!("{name}_before_{}", task.short());

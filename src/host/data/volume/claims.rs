@@ -29,8 +29,9 @@ use skep_model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
 use skep_os::disk::state_file::{self, StateFileError};
 use skep_os::disk::{Disk as _, HostDisk};
 
-use super::{Volume, Volumes, failed};
-use crate::runtime::error::{IoContext, RuntimeError};
+use super::{Volume, Volumes};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::failed;
 
 const STAMP_FILE: &str = "stamp";
 const CLAIMS_FILE: &str = "claims";
@@ -62,21 +63,21 @@ struct Record {
 /// A generation counts only on the node that received it. After `leave`, or if the directory is
 /// copied to another node, it could otherwise outrank the copies of an unrelated service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct StoredStamp {
-    pub(super) stamp: Stamp,
-    pub(super) node: Option<NodeId>,
+pub(in crate::data) struct StoredStamp {
+    pub(in crate::data) stamp: Stamp,
+    pub(in crate::data) node: Option<NodeId>,
 }
 
 impl StoredStamp {
     /// The stamp as it counts on this node.
-    pub(super) fn on(self, node: Option<NodeId>) -> Stamp {
+    pub(in crate::data) fn on(self, node: Option<NodeId>) -> Stamp {
         let is_own = node.is_some() && node == self.node;
         if is_own { self.stamp } else { Stamp { generation: 0, ..self.stamp } }
     }
 }
 
 /// The stamp of a copy that no service has claimed yet.
-pub(super) fn new_stamp() -> Stamp {
+pub(in crate::data) fn new_stamp() -> Stamp {
     Stamp { id: getrandom::u64().unwrap_or(0), generation: 0 }
 }
 
@@ -108,7 +109,7 @@ impl Volumes {
     /// Drops the claims of a node that leaves its swarm.
     pub fn forget_claims(&self, directory: &Path) {
         self.replace_record(Record::default(), None);
-        self.drop_indexes(&|_| false);
+        self.sent_indexes.clear();
         log_err_chain!(warn, state_file::remove(&directory.join(CLAIMS_FILE)));
     }
 
@@ -149,7 +150,7 @@ impl Volumes {
             }
         }
         drop(persisted);
-        self.drop_indexes(&|name| record.claims.get(name).is_some_and(|it| it.has_standby));
+        self.sent_indexes.retain(&|name| record.claims.get(name).is_some_and(|it| it.has_standby));
         for volume in self.index.named() {
             if record.claims.get(&volume.name).and_then(|it| it.raise(volume.stamp)).is_some() {
                 let _guard = self.lock.lock();
@@ -168,12 +169,12 @@ impl Volumes {
     }
 
     /// Fails unless each of these names is unclaimed, or has the stamp of the claimed copy.
-    pub(in crate::runtime) fn check_claims(&self, names: &[String]) -> Result<(), RuntimeError> {
+    pub(crate) fn check_claims(&self, names: &[String]) -> Result<(), DataError> {
         let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
             if are_unknown && !is_anonymous(name) && !is_bind(name) && self.get(name).is_none() {
-                return Err(RuntimeError::WrongData {
+                return Err(DataError::WrongData {
                     name: name.clone(),
                     mismatch: Mismatch::Missing,
                 });
@@ -194,53 +195,53 @@ impl Volumes {
             if let Some(Err(mismatch)) = checked {
                 let is_gone = is_bind(name) && self.has_lost(name);
                 let mismatch = if is_gone { Mismatch::Missing } else { mismatch };
-                return Err(RuntimeError::WrongData { name: name.clone(), mismatch });
+                return Err(DataError::WrongData { name: name.clone(), mismatch });
             }
         }
         Ok(())
     }
 
-    pub(super) fn claim(&self, name: &str) -> Option<ClaimedCopy> {
+    pub(in crate::data) fn claim(&self, name: &str) -> Option<ClaimedCopy> {
         self.claims.current.lock().claims.get(name).copied()
     }
 
-    pub(super) fn current_claims(&self) -> Claims {
+    pub(in crate::data) fn current_claims(&self) -> Claims {
         self.claims.current.lock().claims.clone()
     }
 
-    pub(super) fn are_claims_unknown(&self) -> bool {
+    pub(in crate::data) fn are_claims_unknown(&self) -> bool {
         self.claims.are_unknown.load(Ordering::SeqCst)
     }
 
-    pub(super) fn are_claims_confirmed(&self) -> bool {
+    pub(in crate::data) fn are_claims_confirmed(&self) -> bool {
         self.claims.are_confirmed.load(Ordering::SeqCst)
     }
 
-    pub(super) fn node_id(&self) -> Option<NodeId> {
+    pub(in crate::data) fn node_id(&self) -> Option<NodeId> {
         self.claims.current.lock().node
     }
 
     /// Whether claimed data is gone although the user has not removed it through skep.
-    pub(super) fn has_lost(&self, name: &str) -> bool {
+    pub(in crate::data) fn has_lost(&self, name: &str) -> bool {
         if is_bind(name) {
             let is_claimed = self.claims.current.lock().claims.contains_key(name);
             return is_claimed && matches!(Path::new(name).try_exists(), Ok(false));
         }
         matches!(
             self.check_claims(&[name.to_owned()]),
-            Err(RuntimeError::WrongData { mismatch: Mismatch::Missing, .. })
+            Err(DataError::WrongData { mismatch: Mismatch::Missing, .. })
         )
     }
 
     /// Whether a claimed volume has lost its `_data`, but not its stamp.
-    pub(super) fn lacks_only_files(&self, name: &str) -> bool {
+    pub(in crate::data) fn lacks_only_files(&self, name: &str) -> bool {
         !is_bind(name)
             && self.get(name).is_none()
             && self.claim(name).is_some_and(|it| it.check(self.read_stamp(name), &[]).is_ok())
     }
 
     /// Whether this node would wait for a leader after a restart, before it uses a group's data.
-    pub(super) fn has_persisted_standby(&self, data: &[String]) -> bool {
+    pub(in crate::data) fn has_persisted_standby(&self, data: &[String]) -> bool {
         let is_stored = || {
             let persisted = self.claims.persisted.lock();
             let claims = data.iter().filter_map(|name| persisted.as_ref()?.1.claims.get(name));
@@ -254,14 +255,14 @@ impl Volumes {
     }
 
     /// Fails if a standby may have taken the claim while this node was off.
-    pub(super) fn check_confirmed(&self, name: &str) -> Result<(), RuntimeError> {
+    pub(in crate::data) fn check_confirmed(&self, name: &str) -> Result<(), DataError> {
         let is_from_leader =
             self.are_claims_confirmed() || self.claims.permitted.lock().iter().any(|it| it == name);
         let Some(claim) = self.claim(name).filter(|it| it.is_unconfirmed(is_from_leader)) else {
             return Ok(());
         };
         let mismatch = claim.while_unconfirmed(self.index.stamp(name), &self.removed_copies());
-        Err(RuntimeError::WrongData { name: name.to_owned(), mismatch })
+        Err(DataError::WrongData { name: name.to_owned(), mismatch })
     }
 
     /// Notes in memory that the user removes a volume. The caller holds the lock.
@@ -273,7 +274,7 @@ impl Volumes {
     }
 
     /// Notes in memory that the user replaces the claimed copy, which this node may have lost.
-    pub(super) fn record_claim_replaced(&self, name: &str) {
+    pub(in crate::data) fn record_claim_replaced(&self, name: &str) {
         let record = &mut *self.claims.current.lock();
         if let Some(claimed) = record.claims.get(name) {
             volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
@@ -282,7 +283,7 @@ impl Volumes {
 
     /// Makes a volume that was just imported a new copy, which satisfies the claim on this node. The
     /// caller holds the lock, and calls [`Self::persist_claims`] afterwards.
-    pub(super) fn restamp_imported(&self, name: &str) {
+    pub(in crate::data) fn restamp_imported(&self, name: &str) {
         self.record_removal(name);
         self.record_claim_replaced(name);
         log_err_chain!(warn, self.write_stamp(&self.root.join(name), new_stamp()));
@@ -301,7 +302,7 @@ impl Volumes {
     }
 
     /// Updates the index from the disk. Returns the stamp if a named volume exists.
-    pub(super) fn reindex(&self, name: &str) -> Option<Stamp> {
+    pub(in crate::data) fn reindex(&self, name: &str) -> Option<Stamp> {
         let Some(volume) = self.get(name).and_then(|volume| self.describe(volume)) else {
             self.index.remove(name);
             return None;
@@ -310,7 +311,7 @@ impl Volumes {
         Some(volume.stamp)
     }
 
-    pub(super) fn reindex_all(&self) -> Result<(), RuntimeError> {
+    pub(super) fn reindex_all(&self) -> Result<(), DataError> {
         self.reindex_binds();
         let _guard = self.lock.lock();
         self.index.load(self.list()?.into_iter().filter_map(|it| self.describe(it)).collect());
@@ -353,7 +354,11 @@ impl Volumes {
         Some(stored.on(self.node_id()))
     }
 
-    pub(super) fn write_stamp(&self, volume_dir: &Path, stamp: Stamp) -> Result<(), RuntimeError> {
+    pub(in crate::data) fn write_stamp(
+        &self,
+        volume_dir: &Path,
+        stamp: Stamp,
+    ) -> Result<(), DataError> {
         let (path, node) = (volume_dir.join(STAMP_FILE), self.claims.current.lock().node);
         state_file::write(&path, Kind::VOLUME_STAMP, VERSION, &StoredStamp { stamp, node })
             .map_err(|err| failed(&path, err))

@@ -12,9 +12,9 @@ use nix::errno::Errno;
 use nix::mount::MsFlags;
 use skep_model::volume_options::MountOptions;
 
+use crate::data::error::DataError;
 use crate::dns;
-use crate::runtime::error::RuntimeError;
-use crate::runtime::overlay::unmount;
+use crate::fs::unmount;
 
 /// Waiting longer for DNS would exceed the timeout of the mount and hide the cause.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,22 +53,18 @@ const TRANSIENT_ERRORS: [Errno; 11] = [
 ];
 
 /// Mounts the volume `name` at `point`. May block for as long as its server does not respond.
-pub(super) fn mount(
-    name: &str,
-    options: MountOptions<'_>,
-    point: &Path,
-) -> Result<(), RuntimeError> {
+pub(super) fn mount(name: &str, options: MountOptions<'_>, point: &Path) -> Result<(), DataError> {
     let MountOptions { fs_type, device, .. } = options;
     // The other options may contain a password.
     let prefix = format!("failed to mount local volume {name} ({fs_type} {device})");
     let (flags, data) = mount_arguments(options, resolve)
-        .map_err(|reason| RuntimeError::Unavailable(format!("{prefix}: {reason}")))?;
+        .map_err(|reason| DataError::Unavailable(format!("{prefix}: {reason}")))?;
     let failed = |errno: Errno| {
         let text = format!("{prefix}: {}{}", errno.desc(), advice(errno));
         if TRANSIENT_ERRORS.contains(&errno) {
-            RuntimeError::Unavailable(text)
+            DataError::Unavailable(text)
         } else {
-            RuntimeError::Volume(text)
+            DataError::Volume(text)
         }
     };
     nix::mount::mount(Some(device), point, Some(fs_type), flags, Some(data.as_str()))

@@ -12,6 +12,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -19,10 +20,10 @@ use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 
-use super::{DATA_DIR, Volumes, has_options, is_empty, remove_tree};
-use crate::runtime::copyup::{self, Source};
-use crate::runtime::error::{IoContext, RuntimeError};
-use crate::runtime::rootdir::RootDir;
+use super::{DATA_DIR, Volumes, has_options};
+use crate::data::copyup::{self, Source};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::{is_empty, remove_tree};
 
 const FILLED: &str = "filled";
 
@@ -30,19 +31,14 @@ const FILLED: &str = "filled";
 const DEFAULT_ROOT_XATTR: &str = "trusted.skep.default-root";
 
 impl Volumes {
-    /// Fills an empty volume with what the image has at `target`.
-    pub(in crate::runtime) fn fill(
-        &self,
-        name: &str,
-        root: &RootDir,
-        target: &str,
-    ) -> Result<(), RuntimeError> {
+    /// Fills an empty volume with what the image has at `target`. `root` is the image's root directory.
+    pub(crate) fn fill(&self, name: &str, root: &dyn AsFd, target: &str) -> Result<(), DataError> {
         let volume_dir = self.root.join(name);
         let data = volume_dir.join(DATA_DIR);
         let fill_lock = lock(&volume_dir)?;
         if has_options(&volume_dir) {
             return fill_mount(&self.mounter.mount_point(name), root, target).map_err(|err| {
-                RuntimeError::Volume(format!(
+                DataError::Volume(format!(
                     "cannot copy {target} from the image into volume {name}: {}; the mount option \
                      volume-nocopy skips this",
                     err.full_text()
@@ -78,14 +74,14 @@ impl Volumes {
 
 /// Makes the root of the volume in `volume_dir` take after the first image directory that it is
 /// mounted on.
-pub(super) fn mark_default_root(volume_dir: &Path) {
+pub(in crate::data) fn mark_default_root(volume_dir: &Path) {
     let data = volume_dir.join(DATA_DIR);
     let result = setxattr(&data, DEFAULT_ROOT_XATTR, b"1", XattrFlags::empty());
     log_err!(warn, result, "the root of an imported volume cannot take the image's owner and mode");
 }
 
 /// Gives a marked root the metadata of the image's directory, unless the user has chosen its own.
-fn fill_default_root(data: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
+fn fill_default_root(data: &Path, root: &dyn AsFd, target: &str) -> Result<(), DataError> {
     if getxattr(data, DEFAULT_ROOT_XATTR, &mut [0_u8; 1][..]).is_err() {
         return Ok(());
     }
@@ -97,7 +93,7 @@ fn fill_default_root(data: &Path, root: &RootDir, target: &str) -> Result<(), Ru
 }
 
 /// Copies directly, because files cannot be renamed into another mount.
-fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeError> {
+fn fill_mount(point: &Path, root: &dyn AsFd, target: &str) -> Result<(), DataError> {
     let Some(source) = Source::open(root, Path::new(target))? else { return Ok(()) };
     let flags = statvfs(point).context("stat", point)?.flags();
     if flags.contains(FsFlags::ST_RDONLY) || !is_empty(point)? {
@@ -107,7 +103,7 @@ fn fill_mount(point: &Path, root: &RootDir, target: &str) -> Result<(), RuntimeE
 }
 
 /// Resumes a fill that was interrupted after its copy was complete.
-pub(super) fn resume(volume_dir: &Path) -> Result<(), RuntimeError> {
+pub(in crate::data) fn resume(volume_dir: &Path) -> Result<(), DataError> {
     if !volume_dir.join(FILLED).exists() {
         return Ok(());
     }
@@ -119,16 +115,16 @@ pub(super) fn resume(volume_dir: &Path) -> Result<(), RuntimeError> {
     Ok(())
 }
 
-fn lock(volume_dir: &Path) -> Result<Flock<File>, RuntimeError> {
+fn lock(volume_dir: &Path) -> Result<Flock<File>, DataError> {
     let file = File::open(volume_dir).context("open", volume_dir)?;
     Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, err)| err).context("lock", volume_dir)
 }
 
-fn device(path: &Path) -> Result<u64, RuntimeError> {
+fn device(path: &Path) -> Result<u64, DataError> {
     Ok(fs::metadata(path).context("stat", path)?.dev())
 }
 
-fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
+fn copy(source: &Source, to: &Path) -> Result<(), DataError> {
     source.copy_metadata(to)?;
     source.copy_into(to)?;
     copyup::sync(to)
@@ -136,7 +132,7 @@ fn copy(source: &Source, to: &Path) -> Result<(), RuntimeError> {
 
 /// Moves a complete copy into the data directory without overwriting entries. Syncs, or a power cut
 /// could preserve the container's writes but lose the initial content.
-fn move_into_data(volume_dir: &Path) -> Result<(), RuntimeError> {
+fn move_into_data(volume_dir: &Path) -> Result<(), DataError> {
     let (filled, data) = (volume_dir.join(FILLED), volume_dir.join(DATA_DIR));
     copyup::copy_metadata(&filled, &data)?;
     let entries: Result<Vec<_>, _> = fs::read_dir(&filled).context("list", &filled)?.collect();
@@ -159,13 +155,13 @@ mod tests {
     use super::*;
 
     /// A volume `vol`, and an image that has `/data/file`.
-    fn setup(name: &str) -> (PathBuf, Volumes, RootDir) {
+    fn setup(name: &str) -> (PathBuf, Volumes, File) {
         let base = std::env::temp_dir().join(format!("skep-fill-{name}-{}", std::process::id()));
         fs::create_dir_all(base.join("i/data")).unwrap();
         fs::write(base.join("i/data/file"), "from the image").unwrap();
         let volumes = Volumes::for_test(base.join("the-folder-of-all-volumes"));
         volumes.create("vol", &Labels::new(), &Labels::new()).unwrap();
-        let image = RootDir::open(&base.join("i")).unwrap();
+        let image = File::open(base.join("i")).unwrap();
         (base, volumes, image)
     }
 

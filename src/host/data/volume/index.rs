@@ -36,14 +36,14 @@ impl Index {
         self.binds.lock().clone()
     }
 
-    pub(super) fn set_binds(&self, binds: Vec<NodeVolume>) {
+    pub(in crate::data) fn set_binds(&self, binds: Vec<NodeVolume>) {
         if std::mem::replace(&mut *self.binds.lock(), binds.clone()) != binds {
             self.notify();
             self.notify_urgent();
         }
     }
 
-    pub(super) fn stamp(&self, name: &str) -> Option<Stamp> {
+    pub(in crate::data) fn stamp(&self, name: &str) -> Option<Stamp> {
         let of_bind = self.binds.lock().iter().find(|it| it.name == name).map(|it| it.stamp);
         of_bind.or_else(|| self.volumes.lock().get(name).map(|volume| volume.stamp))
     }
@@ -102,7 +102,8 @@ mod tests {
     use smol::future::{block_on, poll_once};
 
     use super::{Index, NodeVolume};
-    use crate::runtime::volume::Volumes;
+    use crate::data::volume::Volumes;
+    use crate::data::volume::tests::FakeTasks;
 
     #[test]
     fn named_volumes_are_listed_and_their_changes_notify() {
@@ -126,7 +127,7 @@ mod tests {
         let volumes = Volumes::for_test(root.clone());
         assert_eq!(names(&volumes), ["cache", "db"]);
         assert!(!notified(&volumes));
-        volumes.remove("cache", || Ok(Vec::new())).unwrap();
+        volumes.remove("cache", &FakeTasks::default()).unwrap();
         assert!(notified(&volumes));
         assert_eq!(names(&volumes), ["db"]);
         std::fs::remove_dir_all(root).unwrap();

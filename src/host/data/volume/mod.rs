@@ -2,61 +2,62 @@
 //! options is a mount instead; see `options` and `mounter`.
 //!
 //! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
-//! populates a volume from an image, `transfer` moves it between nodes, and `claims` checks that it
-//! is the copy that a service has claimed. `bind` extends all that to bind sources.
+//! populates a volume from an image, and `claims` checks that it is the copy that a service has
+//! claimed. `data::bind` extends that check to bind sources.
 //!
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
 
 mod adopt;
-pub mod archive;
-mod bind;
-mod claims;
+pub(super) mod claims;
 mod driver;
-mod fill;
+pub(super) mod fill;
 mod index;
 mod mounter;
 mod options;
 mod origin;
-pub(super) mod size;
-pub mod snapshot;
-mod standby;
-mod transfer;
 
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use skep_archive::open_child_on_same_mount;
 use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::TaskId;
+use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;
 use skep_base::time::Wall;
 use skep_model::label;
 use skep_model::local_volume::Volume;
 use skep_model::service::Labels;
+use skep_model::volume::is_bind;
 use skep_model::volume_options::MountOptions;
 use skep_os::disk::state_file::{self, StateFileError};
 use skep_os::disk::{Disk as _, HostDisk};
 use skep_os::failpoint::{Point, hit};
-use skep_os::tree;
 
-use self::bind::replaced_edits::ReplacedEdits;
 pub(crate) use self::index::Index;
 pub(super) use self::mounter::Mounter;
 pub(crate) use self::options::has_options;
-pub(super) use self::transfer::Tasks;
-use self::transfer::{TRANSFERS_DIR, Transfers};
-use super::error::{IoContext, RuntimeError, ignore_not_found};
-use super::mounts::{normalize_target, require_mounted};
-use super::overlay::create_dir;
+use super::bind::baselines::Baselines;
+use super::bind::replaced_edits::ReplacedEdits;
+use super::error::{DataError, IoContext};
+use super::files::{failed, remove_tree, require_mounted, to_wall};
+use super::standby::indexes::SentIndexes;
+use super::tasks::Tasks;
+use super::transfer::{TRANSFERS_DIR, Transfers};
+use crate::fs::size::total_bytes;
+use crate::fs::{create_dir, normalize_target};
 
 /// The file system's limit on the length of a directory name.
 const NAME_BYTES_MAX: usize = 255;
 
-const DATA_DIR: &str = "_data";
+pub(super) const DATA_DIR: &str = "_data";
 const METADATA_FILE: &str = "about";
 
 /// The version of [`VolumeMetadata`].
@@ -72,24 +73,27 @@ const TRASH_PREFIX: &str = ".-";
 /// The volumes of one data root.
 #[derive(Debug)]
 pub struct Volumes {
-    root: PathBuf,
-    lock: Mutex<()>,
-    bind_stamps_lock: Mutex<()>,
+    pub(super) root: PathBuf,
+    /// Serializes the creation, replacement and removal of volumes.
+    pub(super) lock: Mutex<()>,
+    pub(super) bind_stamps_lock: Mutex<()>,
     /// Counter for the names of temporary directories.
     trash_counter: AtomicU64,
-    index: Index,
+    pub(super) index: Index,
     claims: claims::NodeClaims,
-    standbys: standby::Standbys,
-    replaced_edits: ReplacedEdits,
-    mounter: Mounter,
-    transfers: Arc<Transfers>,
+    /// The claims decide how long these are kept.
+    pub(super) sent_indexes: SentIndexes,
+    pub(super) baselines: Baselines,
+    pub(super) replaced_edits: ReplacedEdits,
+    pub(super) mounter: Mounter,
+    pub(super) transfers: Arc<Transfers>,
 }
 
 /// A volume's metadata.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct VolumeMetadata {
-    labels: Labels,
-    created_us: u64,
+pub(super) struct VolumeMetadata {
+    pub(super) labels: Labels,
+    pub(super) created_us: u64,
 }
 
 impl VolumeMetadata {
@@ -110,7 +114,7 @@ impl VolumeMetadata {
 
     /// Adds the labels of an image volume to an existing volume, such as an imported one. Without
     /// them, the node would not report the path, and the leader would not claim the volume.
-    fn mark_image_volume(volume_dir: &Path, labels: &Labels) -> Result<(), RuntimeError> {
+    fn mark_image_volume(volume_dir: &Path, labels: &Labels) -> Result<(), DataError> {
         let Some(path) = label::IMAGE_PATH.get(labels) else { return Ok(()) };
         let mut metadata = Self::read(volume_dir);
         if label::IMAGE_PATH.get(&metadata.labels) == Some(path) {
@@ -121,7 +125,7 @@ impl VolumeMetadata {
     }
 
     /// Syncs only if there are labels. A timestamp alone is not worth two syncs.
-    fn write(&self, volume_dir: &Path) -> Result<(), RuntimeError> {
+    pub(super) fn write(&self, volume_dir: &Path) -> Result<(), DataError> {
         let path = volume_dir.join(METADATA_FILE);
         let write: fn(&Path, Kind, u16, &Self) -> Result<(), StateFileError> =
             if self.labels.is_empty() { state_file::write_unsynced } else { state_file::write };
@@ -129,18 +133,9 @@ impl VolumeMetadata {
     }
 }
 
-fn failed(path: &Path, err: StateFileError) -> RuntimeError {
-    match err {
-        StateFileError::Io(failed) => {
-            RuntimeError::File { operation: "write", path: path.to_owned(), source: failed.source }
-        }
-        err => RuntimeError::Volume(error_chain::format(&err)),
-    }
-}
-
 /// Persists a task's volume list before it uses them. Synced, because an exited task still holds
 /// its volumes after a power cut.
-pub(super) fn write_list(path: &Path, names: &[String]) -> Result<(), RuntimeError> {
+pub(crate) fn write_list(path: &Path, names: &[String]) -> Result<(), DataError> {
     if names.is_empty() {
         return ignore_not_found(std::fs::remove_file(path)).context("remove", path);
     }
@@ -149,10 +144,10 @@ pub(super) fn write_list(path: &Path, names: &[String]) -> Result<(), RuntimeErr
 }
 
 /// Names of the volumes that a task uses.
-pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
+pub(crate) fn read_list(path: &Path) -> Result<Vec<String>, DataError> {
     let names = state_file::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
         let reason = error_chain::format(&err);
-        RuntimeError::Volume(format!(
+        DataError::Volume(format!(
             "cannot determine which volumes are in use: {reason}; remove that task to fix this"
         ))
     })?;
@@ -160,7 +155,7 @@ pub(super) fn read_list(path: &Path) -> Result<Vec<String>, RuntimeError> {
 }
 
 impl Volumes {
-    pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, RuntimeError> {
+    pub(super) fn open(root: PathBuf, mounter: Mounter) -> Result<Self, DataError> {
         create_dir(&root, 0o711)?;
         let volumes = Self {
             transfers: Arc::new(Transfers::open(root.join(TRANSFERS_DIR))),
@@ -170,12 +165,13 @@ impl Volumes {
             trash_counter: AtomicU64::new(0),
             index: Index::new(),
             claims: claims::NodeClaims::default(),
-            standbys: standby::Standbys::default(),
+            sent_indexes: SentIndexes::default(),
+            baselines: Baselines::new(&mounter.data_root),
             replaced_edits: ReplacedEdits::default(),
             mounter,
         };
         volumes.clear_leftovers()?;
-        volumes.recover_transfers();
+        volumes.transfers.recover(&|name| volumes.get(name).is_some());
         volumes.reindex_all()?;
         Ok(volumes)
     }
@@ -186,9 +182,41 @@ impl Volumes {
         &self.index
     }
 
+    /// The baselines of configuration binds.
+    #[must_use]
+    pub const fn baselines(&self) -> &Baselines {
+        &self.baselines
+    }
+
+    /// The states of the moves, which fence their volumes.
+    #[must_use]
+    pub fn transfers(&self) -> &Transfers {
+        &self.transfers
+    }
+
+    pub(super) fn data_dir(&self, name: &str) -> PathBuf {
+        self.root.join(name).join(DATA_DIR)
+    }
+
+    /// Where tasks find a volume or bind source on this node.
+    pub(crate) fn location(&self, name: &str) -> PathBuf {
+        if is_bind(name) { name.into() } else { self.data_dir(name) }
+    }
+
+    /// Opens a volume's data, unless it is behind a mount point or a symbolic link.
+    pub(super) fn open_plain_data(&self, name: &str) -> io::Result<File> {
+        File::open(&self.root)
+            .and_then(|root| open_child_on_same_mount(&root, name.as_bytes()))
+            .and_then(|volume| open_child_on_same_mount(&volume, DATA_DIR.as_bytes()))
+            .and_then(|data| {
+                let is_dir = data.metadata()?.is_dir();
+                if is_dir { Ok(data) } else { Err(io::ErrorKind::NotADirectory.into()) }
+            })
+    }
+
     /// Deletes directories left by an interrupted creation or removal. Uses a background thread,
     /// because they may be large.
-    fn clear_leftovers(&self) -> Result<(), RuntimeError> {
+    fn clear_leftovers(&self) -> Result<(), DataError> {
         let mut leftovers = Vec::new();
         for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
             let path = entry.context("list the volumes in", &self.root)?.path();
@@ -223,14 +251,14 @@ impl Volumes {
     }
 
     /// Renames a directory to a unique temporary name before its removal.
-    fn move_to_trash(&self, path: &Path) -> Result<PathBuf, RuntimeError> {
+    pub(super) fn move_to_trash(&self, path: &Path) -> Result<PathBuf, DataError> {
         let trash = self.trash_path();
         std::fs::rename(path, &trash).context("remove the volume", path)?;
         Ok(trash)
     }
 
     /// An unused temporary path, which is deleted at the next startup if it still exists.
-    fn trash_path(&self) -> PathBuf {
+    pub(super) fn trash_path(&self) -> PathBuf {
         let number = self.trash_counter.fetch_add(1, Ordering::Relaxed);
         self.root.join(format!("{TRASH_PREFIX}{number}"))
     }
@@ -250,7 +278,7 @@ impl Volumes {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub fn list(&self) -> Result<Vec<Volume>, RuntimeError> {
+    pub fn list(&self) -> Result<Vec<Volume>, DataError> {
         let mut all = Vec::new();
         for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
             let entry = entry.context("list the volumes in", &self.root)?;
@@ -303,21 +331,21 @@ impl Volumes {
         name: &str,
         labels: &Labels,
         options: &Labels,
-    ) -> Result<Volume, RuntimeError> {
+    ) -> Result<Volume, DataError> {
         self.find_or_add(name, labels, options)?;
         self.index.notify_urgent();
         let found = self.get(name);
-        found.ok_or_else(|| RuntimeError::NoSuchVolume(name.to_owned()))
+        found.ok_or_else(|| DataError::NoSuchVolume(name.to_owned()))
     }
 
     /// The directory with the content of a volume, for a task that has the volume in its list.
     /// Creates and mounts the volume if necessary.
-    pub(super) fn ensure(
+    pub(crate) fn ensure(
         &self,
         name: &str,
         labels: &Labels,
         options: &Labels,
-    ) -> Result<PathBuf, RuntimeError> {
+    ) -> Result<PathBuf, DataError> {
         let options = self.find_or_add(name, labels, options)?;
         if !options.is_empty() {
             return self.mounter.mount(name, options);
@@ -329,7 +357,7 @@ impl Volumes {
 
     /// Unmounts those of these volumes that no task uses any more. A failure is only logged,
     /// because a hung server must not keep a task from ending.
-    pub(super) fn release(&self, names: &[String]) {
+    pub(crate) fn release(&self, names: &[String]) {
         for name in names {
             let result = self.mounter.unmount_if_unused(name);
             log_err_chain!(warn, result, "cannot unmount volume {name}");
@@ -337,7 +365,7 @@ impl Volumes {
     }
 
     /// Fails if the user keeps the volume on a file system in fstab that is not mounted.
-    fn require_disk(&self, name: &str) -> Result<(), RuntimeError> {
+    pub(super) fn require_disk(&self, name: &str) -> Result<(), DataError> {
         // With options, the link leads to skep's own mount, which may hang.
         if has_options(&self.root.join(name)) {
             return Ok(());
@@ -351,10 +379,10 @@ impl Volumes {
         name: &str,
         labels: &Labels,
         requested: &Labels,
-    ) -> Result<Labels, RuntimeError> {
+    ) -> Result<Labels, DataError> {
         check_name(name)?;
         MountOptions::parse(requested)
-            .map_err(|reason| RuntimeError::Volume(format!("create {name}: {reason}")))?;
+            .map_err(|reason| DataError::Volume(format!("create {name}: {reason}")))?;
         self.require_disk(name)?;
         let _guard = self.lock.lock();
         let volume_dir = self.root.join(name);
@@ -375,7 +403,7 @@ impl Volumes {
         // An existing directory may have been restored from a backup while the daemon was running.
         self.reindex(name);
         if !requested.is_empty() && *requested != options {
-            return Err(RuntimeError::Volume(format!(
+            return Err(DataError::Volume(format!(
                 "volume {name} exists on this node with other driver options: use another name, or \
                  remove it with 'skep volume rm --node self {name}'"
             )));
@@ -383,18 +411,18 @@ impl Volumes {
         Ok(options)
     }
 
-    fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), RuntimeError> {
+    fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), DataError> {
         let volume_dir = self.root.join(name);
         if let Ok(target) = std::fs::read_link(volume_dir.join(DATA_DIR)) {
             if options.is_empty() && target != self.mounter.mount_point(name) {
-                return Err(RuntimeError::Volume(format!(
+                return Err(DataError::Volume(format!(
                     "volume {name} links to {}, which is missing: bring that directory back",
                     target.display()
                 )));
             }
             // The options file is lost. The data is on the device, if the caller still knows it.
             if options.is_empty() {
-                return Err(RuntimeError::Volume(format!(
+                return Err(DataError::Volume(format!(
                     "volume {name} has lost its driver options: run 'skep volume create' with them"
                 )));
             }
@@ -403,7 +431,7 @@ impl Volumes {
         if options.is_empty() && volume_dir.is_dir() {
             // Only the content is gone. The directory may hold files that the user has set aside.
             self.write_stamp(&volume_dir, claims::new_stamp())?;
-            return create_dir(&volume_dir.join(DATA_DIR), 0o755);
+            return Ok(create_dir(&volume_dir.join(DATA_DIR), 0o755)?);
         }
         let staging = self.root.join(format!(".{name}"));
         if staging.exists() {
@@ -430,30 +458,28 @@ impl Volumes {
         Ok(())
     }
 
-    /// Removes a volume unless one of `users` uses it. A task's anonymous volumes count as used
-    /// even if unlisted. Returns the bytes freed.
-    pub(super) fn remove(
-        &self,
-        name: &str,
-        users: impl FnOnce() -> Result<Vec<VolumeUser>, RuntimeError>,
-    ) -> Result<u64, RuntimeError> {
+    /// Removes a volume that only exited containers use, if any. Returns the bytes freed.
+    ///
+    /// # Errors
+    /// If the volume does not exist, is in use, or cannot be deleted.
+    pub fn remove(&self, name: &str, tasks: &dyn Tasks) -> Result<u64, DataError> {
         check_name(name)?;
         // A new volume of this name must not find the old one's mount.
         self.mounter.unmount_if_unused(name)?;
         let guard = self.lock.lock();
         if self.get(name).is_none() {
-            return Err(RuntimeError::NoSuchVolume(name.to_owned()));
+            return Err(DataError::NoSuchVolume(name.to_owned()));
         }
-        self.check_not_moving(name)?;
-        let users = users()?.into_iter().filter(|user| is_user(user, name));
-        let users: Vec<String> = users.map(|(task, _)| task.to_string()).collect();
+        self.transfers.check_not_moving(name)?;
+        let users = tasks.live_volume_users()?.into_iter().filter(|user| user.uses(name));
+        let users: Vec<String> = users.map(|user| user.task.to_string()).collect();
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
-            return Err(RuntimeError::VolumeInUse(text));
+            return Err(DataError::VolumeInUse(text));
         }
         self.record_removal(name);
         let trash = self.detach(name, guard)?;
-        let bytes = size::total_bytes(&trash.join(DATA_DIR));
+        let bytes = total_bytes(&trash.join(DATA_DIR));
         // Deleting first makes room for the record on a full disk.
         let removed = remove_tree(&trash);
         self.persist_claims();
@@ -461,7 +487,7 @@ impl Volumes {
     }
 
     /// Removes the anonymous volumes of a task.
-    pub(super) fn remove_anonymous(&self, task: TaskId) -> Result<(), RuntimeError> {
+    pub(crate) fn remove_anonymous(&self, task: TaskId) -> Result<(), DataError> {
         let entries = std::fs::read_dir(&self.root).context("list the volumes in", &self.root)?;
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         for name in names.filter(|name| is_anonymous_of(task, name)).collect::<Vec<_>>() {
@@ -475,7 +501,11 @@ impl Volumes {
     }
 
     /// Renames a volume's directory and releases the lock, so that deleting it blocks no other volume.
-    fn detach(&self, name: &str, guard: MutexGuard<'_, ()>) -> Result<PathBuf, RuntimeError> {
+    pub(super) fn detach(
+        &self,
+        name: &str,
+        guard: MutexGuard<'_, ()>,
+    ) -> Result<PathBuf, DataError> {
         let trash = self.move_to_trash(&self.root.join(name))?;
         self.index.remove(name);
         drop(guard);
@@ -484,37 +514,16 @@ impl Volumes {
     }
 }
 
-/// A task and the volumes that it has mounted.
-pub(super) type VolumeUser = (TaskId, Vec<String>);
-
-/// Whether a task uses the volume of this name.
-pub(super) fn is_user((task, names): &VolumeUser, name: &str) -> bool {
-    is_anonymous_of(*task, name) || names.iter().any(|used| used == name)
-}
-
 /// Whether [`Volumes::anonymous_name`] gives this name to a volume of `task`.
-fn is_anonymous_of(task: TaskId, name: &str) -> bool {
+pub(super) fn is_anonymous_of(task: TaskId, name: &str) -> bool {
     name.len() == 64 && name.starts_with(&format!("{:032x}", task.0.0))
 }
 
-fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
-    tree::remove_tree(path).context("remove", path)
-}
-
-pub(super) fn to_wall(time: SystemTime) -> Wall {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Wall(u64::try_from(since.as_micros()).unwrap_or(0))
-}
-
-fn is_empty(volume_dir: &Path) -> Result<bool, RuntimeError> {
-    Ok(std::fs::read_dir(volume_dir).context("list", volume_dir)?.next().is_none())
-}
-
-fn check_name(name: &str) -> Result<(), RuntimeError> {
+pub(super) fn check_name(name: &str) -> Result<(), DataError> {
     let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'));
     if !first || !rest || name.len() > NAME_BYTES_MAX - 1 {
-        return Err(RuntimeError::Volume(format!(
+        return Err(DataError::Volume(format!(
             "create {name}: \"{name}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
         )));
     }
@@ -522,4 +531,4 @@ fn check_name(name: &str) -> Result<(), RuntimeError> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -8,21 +8,22 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skep_base::io_error::ignore_not_found;
 use skep_model::service::Labels;
 use skep_model::volume_options::MountOptions;
 use skep_os::mount_table;
 
 use super::{driver, read_list};
-use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::runtime::fs_timeout;
-use crate::runtime::mounts::require_mounted;
-use crate::runtime::overlay::{create_dir, unmount};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::require_mounted;
+use crate::data::fs_timeout;
+use crate::fs::{create_dir, unmount};
 
 /// The volume mounts of one daemon.
 #[derive(Clone, Debug)]
-pub(in crate::runtime) struct Mounter {
-    pub(in crate::runtime) data_root: PathBuf,
-    pub(in crate::runtime) exec_root: PathBuf,
+pub(in crate::data) struct Mounter {
+    pub(in crate::data) data_root: PathBuf,
+    pub(in crate::data) exec_root: PathBuf,
 }
 
 impl Mounter {
@@ -31,7 +32,7 @@ impl Mounter {
     }
 
     /// Mounts the volume unless it is mounted, and checks that its file system responds.
-    pub(super) fn mount(&self, name: &str, options: Labels) -> Result<PathBuf, RuntimeError> {
+    pub(super) fn mount(&self, name: &str, options: Labels) -> Result<PathBuf, DataError> {
         self.with_timeout(name, move |mounter, name| {
             let mounted = mounter.mount_now(name, &options);
             // The task may have been removed while the mount hung.
@@ -41,7 +42,7 @@ impl Mounter {
     }
 
     /// Unmounts the volume if it is mounted and no task uses it.
-    pub(super) fn unmount_if_unused(&self, name: &str) -> Result<(), RuntimeError> {
+    pub(super) fn unmount_if_unused(&self, name: &str) -> Result<(), DataError> {
         // Reads the parent, because looking up the mount point itself may hang.
         let mut points =
             fs::read_dir(self.exec_root.join("volumes")).into_iter().flatten().flatten();
@@ -55,20 +56,20 @@ impl Mounter {
     fn with_timeout<T: Send + 'static>(
         &self,
         name: &str,
-        call: impl FnOnce(&Self, &str) -> Result<T, RuntimeError> + Send + 'static,
-    ) -> Result<T, RuntimeError> {
+        call: impl FnOnce(&Self, &str) -> Result<T, DataError> + Send + 'static,
+    ) -> Result<T, DataError> {
         let (mounter, owned) = (self.clone(), name.to_owned());
         let description = format!("the file system of volume {name}");
         fs_timeout::run(&self.mount_point(name), &description, move || call(&mounter, &owned))
     }
 
-    fn mount_now(&self, name: &str, options: &Labels) -> Result<PathBuf, RuntimeError> {
+    fn mount_now(&self, name: &str, options: &Labels) -> Result<PathBuf, DataError> {
         let parent = self.exec_root.join("volumes");
         create_dir(&parent, 0o700)?;
         let mount_point = parent.canonicalize().context("resolve", &parent)?.join(name);
-        let options = MountOptions::parse(options).map_err(RuntimeError::Volume)?;
+        let options = MountOptions::parse(options).map_err(DataError::Volume)?;
         let options =
-            options.ok_or_else(|| RuntimeError::Volume(format!("volume {name} has no device")))?;
+            options.ok_or_else(|| DataError::Volume(format!("volume {name} has no device")))?;
         let source =
             if options.is_bind() { require_mounted(Path::new(options.device)) } else { Ok(()) };
         // Tasks that wait for a lost disk still count as users of the volume's old mount.
@@ -89,12 +90,12 @@ impl Mounter {
             }
         }
         fs_timeout::probe(&mount_point).map_err(|errno| {
-            RuntimeError::Unavailable(format!("cannot access volume {name}: {}", errno.desc()))
+            DataError::Unavailable(format!("cannot access volume {name}: {}", errno.desc()))
         })?;
         Ok(mount_point)
     }
 
-    fn unmount_now(&self, name: &str) -> Result<(), RuntimeError> {
+    fn unmount_now(&self, name: &str) -> Result<(), DataError> {
         if self.is_used(name)? {
             return Ok(());
         }
@@ -103,7 +104,7 @@ impl Mounter {
         ignore_not_found(fs::remove_dir(&mount_point)).context("remove", &mount_point)
     }
 
-    fn is_used(&self, name: &str) -> Result<bool, RuntimeError> {
+    fn is_used(&self, name: &str) -> Result<bool, DataError> {
         let tasks = self.exec_root.join("tasks");
         for task in fs::read_dir(&tasks).context("list", &tasks)? {
             let task = task.context("list", &tasks)?.file_name();

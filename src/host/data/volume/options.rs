@@ -10,11 +10,13 @@ use std::path::Path;
 
 use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
+use skep_base::io_error::ignore_not_found;
 use skep_model::service::Labels;
 use skep_os::disk::state_file;
 
-use super::{DATA_DIR, failed};
-use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
+use super::DATA_DIR;
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::failed;
 
 const FILE: &str = "options";
 const VERSION: u16 = 1;
@@ -26,10 +28,10 @@ pub(crate) fn has_options(volume_dir: &Path) -> bool {
 }
 
 /// The options of the volume in `volume_dir`; empty for a plain directory.
-pub(super) fn read(volume_dir: &Path) -> Result<Labels, RuntimeError> {
+pub(super) fn read(volume_dir: &Path) -> Result<Labels, DataError> {
     let options = state_file::read(&volume_dir.join(FILE), Kind::VOLUME_OPTIONS, VERSION);
     options.map(Option::unwrap_or_default).map_err(|err| {
-        RuntimeError::Volume(format!(
+        DataError::Volume(format!(
             "cannot read the volume's driver options: {}; run 'skep volume create' with them, \
              which keeps the data on its device",
             error_chain::format(&err)
@@ -42,7 +44,7 @@ pub(super) fn write(
     volume_dir: &Path,
     options: &Labels,
     mount_point: &Path,
-) -> Result<(), RuntimeError> {
+) -> Result<(), DataError> {
     link(volume_dir, mount_point)?;
     let path = volume_dir.join(FILE);
     state_file::write(&path, Kind::VOLUME_OPTIONS, VERSION, options)
@@ -50,7 +52,7 @@ pub(super) fn write(
 }
 
 /// Points `_data` at the mount point, which moves with the exec root.
-pub(super) fn link(volume_dir: &Path, mount_point: &Path) -> Result<(), RuntimeError> {
+pub(super) fn link(volume_dir: &Path, mount_point: &Path) -> Result<(), DataError> {
     let data = volume_dir.join(DATA_DIR);
     if fs::read_link(&data).is_ok_and(|target| target == mount_point) {
         return Ok(());
@@ -64,8 +66,8 @@ mod tests {
     use skep_model::volume_options::from_text;
 
     use super::*;
+    use crate::data::volume::Volumes;
     use crate::install::stored_level;
-    use crate::runtime::volume::Volumes;
 
     #[test]
     fn a_volume_with_options_never_becomes_a_plain_directory() {

@@ -4,13 +4,13 @@ use skep_archive::origin::renew_if_empty;
 use skep_model::service::Mount;
 
 use super::{Volumes, has_options};
-use crate::runtime::error::IoContext;
-use crate::runtime::fs_timeout;
+use crate::data::error::IoContext;
+use crate::data::fs_timeout;
 
 impl Volumes {
     /// Renews the origin of a task's empty volumes, and of the empty bind sources that it claims and
     /// may write. Call this before the volumes get the image's files. A failure does not stop the task.
-    pub(in crate::runtime) fn renew_origins(
+    pub(crate) fn renew_origins(
         &self,
         volumes: &[String],
         mounts: &[Mount],

@@ -1,12 +1,53 @@
 //! Tests of the volume store.
 
 use super::*;
+use crate::data::tasks::{Mounts, VolumeUser};
 
 impl Volumes {
     /// A store in `root` that mounts nothing.
-    pub(in crate::runtime) fn for_test(root: PathBuf) -> Self {
+    pub(crate) fn for_test(root: PathBuf) -> Self {
         let mounter = Mounter { data_root: root.join("-data"), exec_root: root.join("-exec") };
         Self::open(root, mounter).unwrap()
+    }
+}
+
+/// Tasks that are being prepared: they have listed their volumes, but have no containers.
+#[derive(Default)]
+pub(in crate::data) struct FakeTasks {
+    users: Vec<VolumeUser>,
+}
+
+impl FakeTasks {
+    fn using(task: TaskId, volumes: &[&str]) -> Self {
+        let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
+        Self { users: vec![VolumeUser { task, volumes }] }
+    }
+}
+
+impl Tasks for FakeTasks {
+    fn all(&self) -> Result<Vec<TaskId>, DataError> {
+        Ok(self.users.iter().map(|user| user.task).collect())
+    }
+
+    fn volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        Ok(self.users.clone())
+    }
+
+    fn live_volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        self.volume_users()
+    }
+
+    fn mounting(&self, _data: &[String], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+        Ok(Vec::new())
+    }
+
+    fn running_with(&self, _name: &str) -> Result<Option<TaskId>, DataError> {
+        Ok(None)
+    }
+
+    fn while_paused(&self, _data: &[String], work: &mut dyn FnMut()) -> Result<(), String> {
+        work();
+        Ok(())
     }
 }
 
@@ -65,7 +106,7 @@ fn leftovers_are_cleared() {
 fn a_deep_volume_is_removed_with_few_descriptors() {
     const CHILD_VARIABLE: &str = "SKEP_TEST_FEW_DESCRIPTORS";
     if std::env::var_os(CHILD_VARIABLE).is_none() {
-        let name = "host::runtime::volume::tests::a_deep_volume_is_removed_with_few_descriptors";
+        let name = "data::volume::tests::a_deep_volume_is_removed_with_few_descriptors";
         let child = std::process::Command::new("sh")
             .args(["-c", "ulimit -n 64 && exec \"$0\" --exact \"$1\""])
             .arg(std::env::current_exe().unwrap())
@@ -81,7 +122,7 @@ fn a_deep_volume_is_removed_with_few_descriptors() {
     let volumes = Volumes::for_test(root.clone());
     let data = volumes.ensure("deep", &Labels::new(), &Labels::new()).unwrap();
     std::fs::create_dir_all(data.join("d/".repeat(1_500))).unwrap();
-    volumes.remove("deep", || Ok(Vec::new())).unwrap();
+    volumes.remove("deep", &FakeTasks::default()).unwrap();
     assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
     std::fs::remove_dir(root).unwrap();
 }
@@ -100,16 +141,16 @@ fn create_list_and_remove() {
     volumes.remove_anonymous(TaskId::new(8)).unwrap();
     volumes.remove_anonymous(task).unwrap();
     assert_eq!(volumes.list().unwrap(), vec![created]);
-    let users = || Ok(vec![(task, vec!["data".to_owned()])]);
+    let users = &FakeTasks::using(task, &["data"]);
     let err = volumes.remove("data", users).unwrap_err().to_string();
     assert_eq!(err, format!("remove data: volume is in use - [{task}]"));
     let unlisted = Volumes::anonymous_name(task, "/of/image");
     volumes.ensure(&unlisted, &Labels::new(), &Labels::new()).unwrap();
     let err = volumes.remove(&unlisted, users).unwrap_err().to_string();
     assert_eq!(err, format!("remove {unlisted}: volume is in use - [{task}]"));
-    volumes.remove(&unlisted, || Ok(vec![(TaskId::new(8), Vec::new())])).unwrap();
-    volumes.remove("data", || Ok(Vec::new())).unwrap();
-    let err = volumes.remove("data", || Ok(Vec::new())).unwrap_err().to_string();
+    volumes.remove(&unlisted, &FakeTasks::using(TaskId::new(8), &[])).unwrap();
+    volumes.remove("data", &FakeTasks::default()).unwrap();
+    let err = volumes.remove("data", &FakeTasks::default()).unwrap_err().to_string();
     assert_eq!(err, "get data: no such volume");
     for bad in [".", "", "../x", "a/b", ".hidden", "a b"] {
         assert!(volumes.create(bad, &labels, &Labels::new()).is_err(), "{bad}");
@@ -126,7 +167,7 @@ fn removal_reports_the_size_of_the_files() {
     std::fs::write(data.join("sub/file"), [0; 1_000]).unwrap();
     std::fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
     std::os::unix::fs::symlink("sub", data.join("link")).unwrap();
-    assert_eq!(volumes.remove("data", || Ok(Vec::new())).unwrap(), 1_003);
+    assert_eq!(volumes.remove("data", &FakeTasks::default()).unwrap(), 1_003);
     std::fs::remove_dir_all(root).unwrap();
 }
 
@@ -139,7 +180,7 @@ fn adoption_after_a_rollback_keeps_both_volumes() {
     for (task, content) in tasks.into_iter().zip(["first", "second"]) {
         let data = volumes.ensure(&Volumes::anonymous_name(task, "/data"), &none, &none).unwrap();
         std::fs::write(data.join("file"), content).unwrap();
-        let successor = || Ok(vec![(TaskId::new(3), vec!["db".to_owned()])]);
+        let successor = || FakeTasks::using(TaskId::new(3), &["db"]).live_volume_users();
         volumes.adopt(task, "/data", ("db", &none), &root.join("-list"), successor).unwrap_err();
         // Each start of the daemon adopts again.
         for _ in 0..2 {

@@ -184,7 +184,7 @@ fn check_disk(directory: &Path) -> Finding {
 fn check_overlay(directory: &Path) -> Finding {
     let result = try_overlay(directory);
     let is_unsupported = |source: &io::Error| source.raw_os_error() == Some(Errno::ENODEV as i32);
-    if matches!(&result, Err(RuntimeError::File { source, .. }) if is_unsupported(source)) {
+    if matches!(&result, Err(RuntimeError::File(error)) if is_unsupported(&error.source)) {
         let detail = "not supported by the kernel (run: modprobe overlay, or build it with CONFIG_OVERLAY_FS)";
         return Finding::new("overlayfs", Verdict::Failed, detail);
     }

@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 
+use crate::fs::create_dir;
 use crate::runtime::Runtime;
 use crate::runtime::error::{IoContext, RuntimeError, ignore_not_found};
-use crate::runtime::overlay::create_dir;
 
 /// The scratch container's ID, and the name of its cgroup and of its bundle in the exec root.
 const SCRATCH: &str = "seccomp";

@@ -1,5 +1,5 @@
 //! What the operations of a standby do to the hosts' disks. The hosts refuse the same requests as
-//! `host::runtime::volume::standby`.
+//! `skep_host::data::standby`.
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;

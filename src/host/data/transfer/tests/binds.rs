@@ -9,8 +9,8 @@ use skep_model::service::{Mount, MountKind};
 use skep_model::volume_copy::{ClaimedCopy, Claims, Stamp};
 
 use super::*;
-use crate::runtime::data_version;
-use crate::runtime::volume::archive::ImportMode;
+use crate::data::archive::ImportMode;
+use crate::data::version;
 
 /// Two nodes, of which the first has `file` on its disk.
 fn pair(test: &str, file: &str) -> [Node; 2] {
@@ -28,7 +28,7 @@ fn pair(test: &str, file: &str) -> [Node; 2] {
 impl Node {
     fn boot(&mut self) {
         self.restart();
-        self.volumes.load_claims(NodeId::new(1), &self.root.join("-data/node"));
+        self.store.volumes.load_claims(NodeId::new(1), &self.root.join("-data/node"));
     }
 
     fn disk(&self, file: &str) -> PathBuf {
@@ -59,12 +59,12 @@ impl Node {
     }
 
     fn claim(&self, claim: ClaimedCopy) {
-        self.volumes.set_claims([(self.name.clone(), claim)].into());
-        self.volumes.persist_claims();
+        self.store.volumes.set_claims([(self.name.clone(), claim)].into());
+        self.store.volumes.persist_claims();
     }
 
     fn stamp(&self) -> Option<Stamp> {
-        self.volumes.index.stamp(&self.name)
+        self.store.volumes.index.stamp(&self.name)
     }
 
     fn start(&self, task: TaskId, is_claimed: bool) -> Result<(), String> {
@@ -75,7 +75,11 @@ impl Node {
         };
         let claimed = Vec::from_iter(is_claimed.then(|| self.name.clone()));
         let mounts = [Mount::new("/data".to_owned(), false, kind)];
-        self.enter().volumes.check_binds(task, &mounts, &claimed).map_err(|err| err.full_text())
+        self.enter()
+            .store
+            .volumes
+            .check_binds(task, &mounts, &claimed)
+            .map_err(|err| err.full_text())
     }
 }
 
@@ -120,8 +124,8 @@ fn a_stamp_belongs_to_the_path_and_is_checked_for_its_claimants() {
     assert_refused(node.start(NEW_TASK, true), "is not the copy");
     node.start(NEW_TASK, false).unwrap();
     for exists in [true, false] {
-        assert!(node.volumes.set_claims(Claims::new()));
-        node.volumes.persist_claims();
+        assert!(node.store.volumes.set_claims(Claims::new()));
+        node.store.volumes.persist_claims();
         assert_eq!(node.stamp().is_some(), exists);
         remove_tree(&node.disk("data")).unwrap();
     }
@@ -198,7 +202,7 @@ fn only_an_unused_superseded_copy_is_set_aside() {
         let stamp = Stamp { id: node.stamp().unwrap().id ^ id_change, generation: 0 };
         node.claim(ClaimedCopy { stamp, superseded_by: Some(inode), ..<_>::default() });
     };
-    let warnings = |node: &Node| node.volumes.set_superseded_aside(node).concat();
+    let warnings = |node: &Node| node.store.volumes.set_superseded_aside(node).concat();
     supersede(&node, 1, 0);
     assert_eq!(warnings(&node), "", "another copy");
     supersede(&node, 0, node.disk("data").metadata().unwrap().ino());
@@ -219,7 +223,9 @@ fn only_an_unused_superseded_copy_is_set_aside() {
     node.put("data/compose.yaml", "");
     supersede(&node, 0, 0);
     assert_eq!(warnings(&node), "", "a project folder");
-    assert!(node.volumes.open_content(&node.name).unwrap_err().to_string().contains("outdated"));
+    assert!(
+        node.store.volumes.open_content(&node.name).unwrap_err().to_string().contains("outdated")
+    );
     fs::remove_file(node.disk("data/compose.yaml")).unwrap();
     assert_eq!((&*warnings(&node), node.stamp()), ("", None));
 }
@@ -232,11 +238,11 @@ fn the_warning_about_an_outdated_copy_names_a_command_that_ends_it() {
         let stamp = node.stamp().unwrap();
         node.claim(ClaimedCopy { stamp, superseded_by: Some(0), ..<_>::default() });
         node.is_running = true;
-        let warning = node.volumes.set_superseded_aside(&node).concat();
+        let warning = node.store.volumes.set_superseded_aside(&node).concat();
         let command = warning.split('\'').nth(1).expect(&warning);
         let status = std::process::Command::new("sh").args(["-c", command]).status().unwrap();
         assert!(status.success(), "{warning}");
-        assert_eq!(node.volumes.set_superseded_aside(&node), [""; 0]);
+        assert_eq!(node.store.volumes.set_superseded_aside(&node), [""; 0]);
         assert!(node.listing()[0].ends_with("=one"), "the files stay");
     }
 }
@@ -246,7 +252,7 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
     for (file, entry) in [("data/file", "."), ("data", "data")] {
         let [source, mut target] = pair("bind-update", file);
         let import = |target: &Node, text, mode| {
-            let baseline = data_version::read(&source.disk("data")).map(|it| it.fingerprint());
+            let baseline = version::read(&source.disk("data")).map(|it| it.fingerprint());
             source.put(file, text);
             let root = fs::File::open(source.disk("data")).unwrap();
             let (mut backup, mut bytes) = (
@@ -257,12 +263,13 @@ fn an_update_keeps_the_stamp_and_the_users_edits() {
             bytes.extend(backup.trailer());
             target
                 .enter()
-                .volumes
-                .import_against(&target.name, &mut &*bytes, mode, baseline.as_ref(), target)
+                .store
+                .importer(target)
+                .import_bind(&target.name, &mut &*bytes, mode, baseline.as_ref())
                 .map(drop)
                 .map_err(|err| err.to_string())
         };
-        let version = |node: &Node| data_version::read(&node.disk("data"));
+        let version = |node: &Node| version::read(&node.disk("data"));
         target.is_running = true;
         import(&target, "a", ImportMode::Update).unwrap();
         target.claim(ClaimedCopy::default());

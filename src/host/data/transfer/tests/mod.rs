@@ -13,10 +13,12 @@ use skep_model::volume::is_bind;
 use skep_os::tree::remove_tree;
 use skep_transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
 
-use super::Tasks;
 use super::state::{Phase, State};
-use crate::runtime::error::RuntimeError;
-use crate::runtime::volume::Volumes;
+use crate::data::DataStore;
+use crate::data::error::DataError;
+use crate::data::tasks::{Mounts, Tasks, VolumeUser};
+use crate::data::volume::Volumes;
+use crate::data::volume::tests::FakeTasks;
 
 const CLUSTER: ClusterId = ClusterId::new(1);
 const OLD_TASK: TaskId = TaskId::new(1);
@@ -25,26 +27,34 @@ const NEW_TASK: TaskId = TaskId::new(2);
 /// A data root that knows `OLD_TASK`.
 struct Node {
     root: PathBuf,
-    volumes: Volumes,
+    store: DataStore,
     is_running: bool,
     /// The volume or bind source that moves.
     name: String,
 }
 
 impl Tasks for Node {
-    fn all(&self) -> Result<Vec<TaskId>, RuntimeError> {
+    fn all(&self) -> Result<Vec<TaskId>, DataError> {
         Ok(vec![OLD_TASK])
     }
 
-    fn mounting(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
-        self.running_with(path)
+    fn volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        unreachable!("moves and imports of bind sources do not list volumes")
     }
 
-    fn reaching(&self, path: &str) -> Result<Option<TaskId>, RuntimeError> {
-        self.running_with(path)
+    fn live_volume_users(&self) -> Result<Vec<VolumeUser>, DataError> {
+        self.volume_users()
     }
 
-    fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, RuntimeError> {
+    fn mounting(&self, _data: &[String], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+        Ok(Vec::from_iter(self.is_running.then_some(OLD_TASK)))
+    }
+
+    fn while_paused(&self, _data: &[String], _work: &mut dyn FnMut()) -> Result<(), String> {
+        unreachable!("a move pauses no task")
+    }
+
+    fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, DataError> {
         Ok(self.is_running.then_some(OLD_TASK))
     }
 }
@@ -62,7 +72,7 @@ impl Node {
             let name = format!("skep-move-{name}-{role}-{}", std::process::id());
             let root = std::env::temp_dir().join(name);
             Self {
-                volumes: Volumes::for_test(root.clone()),
+                store: DataStore::new(Volumes::for_test(root.clone())),
                 root,
                 is_running: false,
                 name: "db".to_owned(),
@@ -74,7 +84,7 @@ impl Node {
     }
 
     fn create(&self, labels: &Labels) {
-        self.volumes.create("db", labels, &Labels::new()).unwrap();
+        self.store.volumes.create("db", labels, &Labels::new()).unwrap();
     }
 
     fn write(&self, text: &str) {
@@ -86,7 +96,7 @@ impl Node {
     }
 
     fn restart(&mut self) {
-        self.volumes = Volumes::for_test(self.root.clone());
+        self.store = DataStore::new(Volumes::for_test(self.root.clone()));
     }
 
     fn staging(&self) -> PathBuf {
@@ -95,7 +105,11 @@ impl Node {
 
     /// Whether the task may start, or else whether it should be retried.
     fn admits(&self, task: TaskId) -> Result<(), bool> {
-        self.volumes.check_transfers(task, &["db".to_owned()]).map_err(|err| err.is_temporary())
+        self.store
+            .volumes
+            .transfers
+            .admit_task(task, &["db".to_owned()])
+            .map_err(|err| err.is_temporary())
     }
 
     /// Sends a request, and calls `work` with the manager's end of the connection.
@@ -105,9 +119,7 @@ impl Node {
         write_frame(&mut &ours, &request, if is_bind(&self.name) { WITH_ROUNDS } else { &[] })
             .unwrap();
         std::thread::scope(|scope| {
-            scope.spawn(move || {
-                self.volumes.serve_transfer(&theirs, CLUSTER, self, &|it, _| panic!("{it:?}"))
-            });
+            scope.spawn(move || self.store.serve_transfer(&theirs, CLUSTER, self));
             let result = work(&ours);
             drop(ours);
             result
@@ -155,11 +167,11 @@ fn assert_refused(result: Result<(), String>, expected: &str) {
 #[test]
 fn every_step_survives_a_restart_and_a_repetition() {
     let [mut source, mut target] = Node::pair("steps");
-    let original = source.volumes.get("db").unwrap();
+    let original = source.store.volumes.get("db").unwrap();
     source.is_running = true;
     copy(&source, &target, 5, false).unwrap();
     target.restart();
-    assert!(target.staging().exists() && target.volumes.list().unwrap().is_empty());
+    assert!(target.staging().exists() && target.store.volumes.list().unwrap().is_empty());
     assert_eq!(source.admits(OLD_TASK), Ok(()));
     assert_refused(target.request(5, Operation::Publish), "no verified copy");
     assert_refused(source.request(5, Operation::RemoveSource), "the volume was kept");
@@ -178,14 +190,14 @@ fn every_step_survives_a_restart_and_a_repetition() {
     target.create(&Labels::new());
     for _ in 0..2 {
         target.request(5, Operation::Publish).unwrap();
-        assert_eq!(target.volumes.index().named().len(), 1);
+        assert_eq!(target.store.volumes.index().named().len(), 1);
         source.request(5, Operation::RemoveSource).unwrap();
         source.restart();
         target.restart();
     }
-    let moved = target.volumes.get("db").unwrap();
+    let moved = target.store.volumes.get("db").unwrap();
     assert_eq!((moved.labels, moved.created), (original.labels, original.created));
-    assert_eq!((target.read().as_str(), source.volumes.get("db")), ("two", None));
+    assert_eq!((target.read().as_str(), source.store.volumes.get("db")), ("two", None));
     assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Err(false), Ok(())));
     assert_refused(target.request(5, Operation::Abort), "already complete");
 
@@ -204,7 +216,8 @@ fn every_step_survives_a_restart_and_a_repetition() {
 fn a_failed_move_leaves_the_source_usable() {
     let [source, target] = Node::pair("failed");
     copy(&source, &target, 1, true).unwrap();
-    let is_removable = || source.volumes.check_not_frozen("db").map_err(|err| err.full_text());
+    let is_removable =
+        || source.store.volumes.transfers.check_not_frozen("db").map_err(|err| err.full_text());
     assert_refused(is_removable(), "use --force");
     for node in [&source, &target, &target] {
         node.request(1, Operation::Abort).unwrap();
@@ -221,7 +234,7 @@ fn a_failed_move_leaves_the_source_usable() {
     assert_refused(source.request(2, Operation::RemoveSource), "the volume was kept");
     copy(&source, &target, 2, true).unwrap();
     assert_eq!(fs::read(target.staging().join("_data/file")).unwrap(), b"two");
-    target.volumes.remove_staging_copy("db").unwrap();
+    target.store.moves.remove_staging_copy("db").unwrap();
     assert_refused(target.request(2, Operation::Publish), "no verified copy");
 
     target.create(&Labels::new());
@@ -229,10 +242,10 @@ fn a_failed_move_leaves_the_source_usable() {
     assert_refused(copy(&source, &target, 3, false), "already exists and is not empty");
     assert_eq!((source.read().as_str(), target.read().as_str()), ("two", "other data"));
 
-    source.volumes.remove("db", || Ok(Vec::new())).unwrap();
+    source.store.volumes.remove("db", &FakeTasks::default()).unwrap();
     assert_refused(copy(&source, &target, 4, false), "no such volume");
     let options = [("type", "tmpfs"), ("device", "tmpfs")].map(|(k, v)| (k.into(), v.into()));
-    source.volumes.create("db", &Labels::new(), &options.into()).unwrap();
+    source.store.volumes.create("db", &Labels::new(), &options.into()).unwrap();
     assert_refused(copy(&source, &target, 4, false), "driver options");
 }
 
@@ -254,7 +267,7 @@ fn a_request_replaces_a_stalled_one() {
     source.open(1, Operation::Send { is_final: true }, |mut stalled| {
         assert!(matches!(FrameReader::new(&mut stalled).read(), Ok(Message::Offer(_))));
         assert_eq!(source.admits(NEW_TASK), Err(true), "no task starts during the final pass");
-        let removed = source.volumes.remove("db", || Ok(Vec::new()));
+        let removed = source.store.volumes.remove("db", &FakeTasks::default());
         assert_refused(removed.map(drop).map_err(|err| err.full_text()), "in use by a move");
         copy(&source, &target, 1, true).unwrap();
         assert!(FrameReader::new(&mut stalled).read().is_err());
@@ -264,7 +277,7 @@ fn a_request_replaces_a_stalled_one() {
 #[test]
 fn only_abandoned_incomplete_copies_expire() {
     let [source, target] = Node::pair("expiry");
-    let transfers = &target.volumes.transfers;
+    let transfers = &target.store.volumes.transfers;
     let backdate = || {
         let mut table = transfers.lock();
         let state = table.states["db"].clone().backdated();
@@ -297,14 +310,14 @@ fn the_state_has_golden_bytes() {
         let bytes = wire::encode(Kind::VOLUME_TRANSFER, 1, &state, 1 << 10).unwrap();
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     });
-    expect_test::expect_file!["../../../../../../tests/data/wire/volume-transfer-1.hex"]
+    expect_test::expect_file!["../../../../../tests/data/wire/volume-transfer-1.hex"]
         .assert_eq(&lines.concat());
 }
 
 #[test]
 fn a_target_reports_the_moved_copy_from_its_final_pass_until_its_removal() {
     let [source, mut target] = Node::pair("report");
-    let reported = |node: &Node| Vec::from_iter(node.volumes.moved_copies());
+    let reported = |node: &Node| Vec::from_iter(node.store.moves.moved_copies());
     let expected = [("db".to_owned(), skep_model::volume_copy::Stamp::of_move(5, "db").id)];
     copy(&source, &target, 5, false).unwrap();
     assert_eq!(reported(&target), []);
