@@ -26,8 +26,8 @@ use skep_model::task::{Task, TaskState};
 
 use crate::manager::io::Command;
 use crate::orchestrator::status;
-use crate::security::trust::{StoredTrust, TrustRecord};
 use crate::store::{INTERNAL_REQUEST, Store};
+use crate::trust::{StoredTrust, TrustRecord};
 
 pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
     ServiceSpec {

@@ -49,7 +49,7 @@ impl Backups<'_> {
             ) => (self.store()?, false),
             Err(error) => return Err(error),
         };
-        if !matches!(skep_logic::security::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
+        if !matches!(skep_logic::trust::StoredTrust::read(&store, None), Ok(Some(_))) {
             let message = "this manager does not have the cluster state yet; use another manager";
             return Err(RequestError::Host(message.to_owned()));
         }

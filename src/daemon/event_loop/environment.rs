@@ -5,7 +5,7 @@ use skep_base::id::NodeId;
 use skep_base::time::Time;
 use skep_host::pki::Root;
 use skep_logic::node::io::Environment;
-use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::trust::{StoredTrust, TrustRecord};
 use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::CertificateId;
 use skep_model::security::cluster_trust::ClusterTrust;

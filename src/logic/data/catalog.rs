@@ -17,10 +17,11 @@ use skep_model::volume::{Claim, NodeVolume, is_bind};
 use skep_model::volume_copy::LEVEL;
 use skep_model::volume_move::VolumeMove;
 
-use super::{LocalData, VolumeRecord, local_data, mounted_names};
+use super::{LocalData, local_data, mounted_names};
 use crate::manager::io::View;
 use crate::scheduler::NodeTable;
 use crate::store::Store;
+use crate::volume_record::VolumeRecord;
 
 #[derive(Debug)]
 pub struct Catalog<'a> {

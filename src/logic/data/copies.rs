@@ -10,7 +10,8 @@ use skep_model::volume::{argument, describe, is_bind};
 use skep_model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
 use skep_model::volume_move::Phase;
 
-use super::{Catalog, VolumeRecord, writes_data_to};
+use super::{Catalog, writes_data_to};
+use crate::volume_record::VolumeRecord;
 
 impl Catalog<'_> {
     /// The nodes with a copy that the user has not given up. A host path is a copy only once a
@@ -263,7 +264,7 @@ mod tests {
         let (service, node_name, id) = ("db".to_owned(), String::new(), nodes[0].id);
         let claimed =
             ClaimedCopy { stamp: Stamp { id: 1, generation: 1 }, generation: 1, ..<_>::default() };
-        let record = VolumeRecord::from(crate::data::RecordFields {
+        let record = VolumeRecord::from(crate::volume_record::RecordFields {
             claims: vec![Claim { service, node: id, node_name, provisional: None }],
             copies: [(id, claimed)].into(),
             released: [nodes[1].id].into(),

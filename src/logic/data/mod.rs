@@ -8,7 +8,7 @@
 //! 4. No task starts on a copy that is missing, or may be older than another ([`copies`]).
 //! 5. A node can take a group if the scheduler's filters pass for all members together.
 //! 6. Only a move, a promotion, a release or the user's removal of the data changes a claim, and
-//!    only through the transitions of [`VolumeRecord`].
+//!    only through the transitions of [`VolumeRecord`](crate::volume_record::VolumeRecord).
 //! 7. A deploy is refused if it would separate a service from its data ([`deploy`]).
 
 mod catalog;
@@ -17,15 +17,12 @@ pub mod deploy;
 mod group;
 pub(crate) mod image_volumes;
 pub(crate) mod locate;
-mod record;
 mod sources;
+pub mod standby;
 
 pub use self::catalog::Catalog;
 pub(crate) use self::copies::copy_problem;
 pub(crate) use self::group::{Group, Member, all_slots, is_finished_run, slots_for, uses_copy};
-#[cfg(test)]
-pub(crate) use self::record::RecordFields;
-pub use self::record::VolumeRecord;
 pub use self::sources::sample_task;
 pub(crate) use self::sources::{LocalData, local_data};
 pub(crate) use self::sources::{

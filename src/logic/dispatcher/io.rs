@@ -14,7 +14,7 @@ use skep_model::protocol::peer::{
 use crate::manager::io::{Command, Report};
 use crate::manager::{self, Manager};
 use crate::restore::ReturningNode;
-use crate::security::trust::TrustRecord;
+use crate::trust::TrustRecord;
 use crate::worker;
 
 /// Identifies one session. A node's next session has a different number.

@@ -33,7 +33,7 @@ use crate::failure_detector::{FailureDetector, PING_INTERVAL};
 use crate::manager::Manager;
 use crate::manager::io::{Command, Input as ManagerInput};
 use crate::restore::{self, ReturningNode};
-use crate::security::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
+use crate::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 use crate::worker;
 
 /// Interval for contacting nodes without a session. Such a node may be back but not know the

@@ -36,8 +36,8 @@ use skep_raft::io as raft;
 use skep_raft::io::{Snapshot, Ticket, Write};
 
 pub use super::recover::Config;
-use crate::data::VolumeRecord;
 use crate::mesh;
+use crate::volume_record::VolumeRecord;
 
 /// An event for the manager.
 #[derive(Clone, Debug)]

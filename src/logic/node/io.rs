@@ -14,7 +14,7 @@ use skep_model::security::unlock_key::UnlockKey;
 use crate::manager::io::{Command, CommandError, Reply};
 use crate::manager::{self, Manager};
 use crate::security::admission::Candidate;
-use crate::security::trust::{StoredTrust, TrustRecord};
+use crate::trust::{StoredTrust, TrustRecord};
 use crate::worker::queue;
 use crate::worker_session::{self, ShutdownReason};
 use crate::{dispatcher, standby, volume_moves};

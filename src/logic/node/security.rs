@@ -8,8 +8,8 @@ use crate::manager::Manager;
 use crate::manager::io::Command;
 use crate::security::autolock::{self, AutolockReconciler};
 use crate::security::rotation::{self, Rotation};
-use crate::security::trust::{self, StoredTrust, TrustRecord};
 use crate::store::Store;
+use crate::trust::{self, StoredTrust, TrustRecord};
 
 #[derive(Debug, Default)]
 pub(super) struct Security {

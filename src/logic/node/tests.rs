@@ -17,7 +17,7 @@ use super::{Config, LEADERLESS_TIMEOUT, Node};
 use crate::fixture;
 use crate::manager::io::{Assignments, Command, CommandError};
 use crate::manager::{self, Manager};
-use crate::security::trust::{StoredTrust, TrustRecord};
+use crate::trust::{StoredTrust, TrustRecord};
 use crate::worker::queue::{self, WorkerQueue};
 use crate::worker::{self, Worker};
 

@@ -23,10 +23,11 @@ use skep_model::volume_move::{self, VolumeMove};
 
 use super::jobs;
 use crate::allocator::AddressPicker;
-use crate::data::{Catalog, VolumeRecord, image_volumes};
+use crate::data::{Catalog, image_volumes};
 use crate::scheduler::constraint::Constraint;
 use crate::scheduler::{NodeTable, Overlay};
 use crate::store::Store;
+use crate::volume_record::VolumeRecord;
 
 /// Identifies a task's slot: a number, or a node in a global service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

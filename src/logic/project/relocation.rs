@@ -6,10 +6,10 @@ use skep_model::standby::{Freshness, Goal};
 use skep_model::task::Task;
 
 use super::{Part, Project};
+use crate::data::standby::plan::Plan;
 use crate::data::{Member, sample_task};
 use crate::orchestrator::check_move;
 use crate::scheduler::meets_constraints;
-use crate::standby::plan::Plan;
 
 impl<'a> Project<'a> {
     /// The single replicas without data that may run on `to`. One that joins the namespaces of another

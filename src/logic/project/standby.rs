@@ -15,7 +15,7 @@ use skep_model::standby::{PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
 use skep_model::volume::argument;
 
 use super::{Part, Project};
-use crate::standby::request::is_left_out;
+use crate::data::standby::request::is_left_out;
 
 impl<'a> Project<'a> {
     /// The standbys that copy a part, or will with their next round.

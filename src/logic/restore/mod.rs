@@ -59,11 +59,11 @@ use skep_model::volume_move::{self, Phase, VolumeMove};
 pub(crate) use self::fences::{FenceRecord, exceeds};
 pub(crate) use self::merge::merge;
 use crate::codec;
-use crate::data::VolumeRecord;
 use crate::data::{Catalog, copy_problem, local_data};
 use crate::mesh::MeshRecord;
 use crate::orchestrator::satisfies_constraints;
 use crate::store::{INTERNAL_REQUEST, Store};
+use crate::volume_record::VolumeRecord;
 use crate::worker::Worker;
 
 /// How long a leader waits for the workers before it replaces their tasks.

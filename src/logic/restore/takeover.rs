@@ -20,8 +20,9 @@ use skep_model::volume::Claim;
 
 use super::merge::removed_nodes;
 use super::{ReturningNode, apply, hold_reason, merge, read, rebuild, resource_object, to_object};
-use crate::data::{Catalog, Group, VolumeRecord};
+use crate::data::{Catalog, Group};
 use crate::store::Store;
+use crate::volume_record::VolumeRecord;
 
 /// What responds at a node's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

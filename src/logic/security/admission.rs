@@ -13,8 +13,8 @@ use skep_model::protocol::peer::Refusal;
 
 use crate::manager::io::{Command, CommandError, Reply};
 use crate::manager::{Manager, TooOld};
-use crate::security::trust::TrustRecord;
 use crate::store::Store;
+use crate::trust::TrustRecord;
 
 /// A node that has presented a valid join secret.
 #[derive(Debug)]

@@ -3,4 +3,3 @@
 pub mod admission;
 pub mod autolock;
 pub(crate) mod rotation;
-pub mod trust;

@@ -15,10 +15,10 @@ use skep_model::protocol::peer::CertificateId;
 use skep_model::security::cluster_trust::ClusterTrust;
 use skep_model::security::validity::clock_stepped;
 
-use super::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 use crate::dispatcher::Dispatcher;
 use crate::manager::io::Command;
 use crate::store::Store;
+use crate::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 
 const GOSSIP_KEY_LIFETIME: Span = Span::from_secs(12 * 3_600);
 

@@ -28,14 +28,9 @@
 //! extended lease may last. After a restart, a node starts no task on data with a standby until a
 //! leader has confirmed the claim.
 
-pub(crate) mod candidates;
 mod destination;
 mod health;
 pub mod io;
-pub mod lease;
-pub(crate) mod plan;
-pub mod request;
-pub(crate) mod rollback;
 mod rounds;
 mod schedule;
 mod shutdown;
@@ -45,9 +40,9 @@ use skep_base::id::NodeId;
 use skep_base::time::{Now, Time};
 
 use self::io::{Input, Output, Status};
-use self::plan::Plan;
 use self::tracker::Tracker;
 use crate::data::Catalog;
+use crate::data::standby::plan::Plan;
 use crate::manager::Manager;
 
 /// The most operations that run at once, apart from those that tasks wait for. Others wait.

@@ -16,9 +16,9 @@ use skep_model::standby::{
 
 use super::Context;
 use super::io::Action;
-use super::plan::Plan;
 use super::schedule::{self, Pauses, Slices};
 use super::shutdown::LastRound;
+use crate::data::standby::plan::Plan;
 
 /// A new leader does not know the age of a copy. It records the copy as behind unless a round ends
 /// within this time, so that an election does not renew the whole maximum age.

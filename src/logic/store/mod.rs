@@ -42,7 +42,7 @@ pub use self::apply::{ApplyResult, Effect};
 pub(crate) use self::feed::Feed;
 use self::index::Index;
 pub(crate) use self::snapshot::SnapshotError;
-use crate::data::VolumeRecord;
+use crate::volume_record::VolumeRecord;
 
 /// Number of request results cached for deduplication. A retry of an older request is treated as
 /// new.

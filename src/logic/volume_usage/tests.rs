@@ -13,8 +13,8 @@ use skep_model::service::{
 use skep_model::volume::{Claim, NodeVolume};
 
 use super::*;
-use crate::data::RecordFields;
 use crate::fixture;
+use crate::volume_record::RecordFields;
 
 const PI1: NodeId = NodeId::new(1);
 const PI2: NodeId = NodeId::new(2);

@@ -4,7 +4,7 @@ use skep_base::time::{Span, Wall};
 use skep_logic::manager::Manager;
 use skep_logic::node::io::Input;
 use skep_logic::security::admission;
-use skep_logic::security::trust::TrustRecord;
+use skep_logic::trust::TrustRecord;
 use skep_model::node::Role;
 use skep_model::protocol::peer::CertificateId;
 use skep_model::security::join_token::RootDigest;

@@ -11,7 +11,7 @@ use skep_logic::manager::Manager;
 use skep_logic::manager::io as mio;
 use skep_logic::mesh::MeshRecords;
 use skep_logic::node::{self, Node};
-use skep_logic::security::trust::TrustRecord;
+use skep_logic::trust::TrustRecord;
 use skep_logic::worker::Worker;
 use skep_logic::worker::io as wio;
 use skep_logic::worker::queue::WorkerQueue;

@@ -9,7 +9,7 @@ use skep_base::time::{Now, Span, Time};
 use skep_logic::manager::io::{self as mio, Command};
 use skep_logic::node::io::{Environment, Input, Output, StorageJob};
 use skep_logic::node::{Node, Queued};
-use skep_logic::security::trust::{StoredTrust, TrustRecord};
+use skep_logic::trust::{StoredTrust, TrustRecord};
 use skep_logic::worker::{io as wio, queue};
 use skep_logic::worker_session::ShutdownReason;
 use skep_model::node::NodeDescription;

@@ -3,8 +3,8 @@
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Wall};
 use skep_logic::manager::io::Command;
-use skep_logic::security::trust::{StoredTrust, TrustRecord};
 use skep_logic::store::Store;
+use skep_logic::trust::{StoredTrust, TrustRecord};
 use skep_model::security::cluster_trust::ClusterTrust;
 use skep_model::security::validity::CERTIFICATE_LIFETIME;
 

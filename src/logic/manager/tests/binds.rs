@@ -11,9 +11,9 @@ use skep_model::volume_move::Phase;
 use super::local_data::{copy, with_bind};
 use super::volume_moves::Swarm;
 use crate::data::Catalog;
+use crate::data::standby::plan::Plan;
 use crate::manager::io::Command;
 use crate::restore::takeover::{self, Presence};
-use crate::standby::plan::Plan;
 
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data` and a bind, both of generation 1.

@@ -10,10 +10,10 @@ use skep_model::volume_copy::{ClaimedCopy, Mismatch, Stamp};
 use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
+use crate::data::standby::lease::failover_obstacle;
 use crate::fixture;
 use crate::manager::io::Command;
 use crate::restore::takeover::{Presence, plan};
-use crate::standby::lease::failover_obstacle;
 
 const MANAGER: u128 = 7;
 

@@ -36,12 +36,12 @@ use skep_model::volume_copy::{ClaimedCopy, Stamp};
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use crate::codec;
-use crate::data::VolumeRecord;
 use crate::fixture;
 use crate::manager::io::{Adopted, Assignments, Command, CommandError, Payload, Report};
 use crate::manager::wire;
 use crate::manager::wire::{CommandResponse, ForwardedCommand};
 use crate::restore::LocalState;
+use crate::volume_record::VolumeRecord;
 
 /// The text of a golden file: one line of name and hex digits for each message.
 struct Golden {
@@ -484,7 +484,7 @@ fn level_7_messages() {
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
 
     let copies = [(NodeId::new(2), claimed)].into();
-    let record = VolumeRecord::from(crate::data::RecordFields {
+    let record = VolumeRecord::from(crate::volume_record::RecordFields {
         copies,
         generation: 3,
         image_path,

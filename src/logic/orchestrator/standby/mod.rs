@@ -14,8 +14,8 @@ use skep_model::volume::{argument, describe};
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
 use crate::data::Catalog;
-use crate::standby::lease::required_lease;
-use crate::standby::plan::uses;
+use crate::data::standby::lease::required_lease;
+use crate::data::standby::plan::uses;
 
 /// Gives a task a lease if its data fails over automatically. That also depends on its node.
 pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {

@@ -7,9 +7,9 @@ use skep_model::resource::Resource;
 use skep_model::volume::{Claim, NodeVolume};
 
 use super::{Harness, letter, node_id};
-use crate::data::VolumeRecord;
 use crate::orchestrator::{Transaction, release_volume, update_records};
 use crate::scheduler::NodeTable;
+use crate::volume_record::VolumeRecord;
 
 impl Harness {
     /// `VOLUME NODE`: the service `other` claims the volume there.

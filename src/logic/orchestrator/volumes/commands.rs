@@ -14,10 +14,10 @@ use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::{Phase, VolumeMove};
 
 use super::{add_claim, claimable_data, identity};
-use crate::data::VolumeRecord;
 use crate::data::named_mounts;
 use crate::orchestrator::transaction::{Transaction, satisfies_constraints};
 use crate::orchestrator::{moves, standby};
+use crate::volume_record::VolumeRecord;
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.
 const PATH_BYTES_MAX: usize = 4_096;

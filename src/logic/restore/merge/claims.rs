@@ -21,9 +21,9 @@ use skep_model::volume::{self, Claim, is_bind};
 use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
 
 use super::{Merge, claimed_data};
-use crate::data::VolumeRecord;
 use crate::orchestrator::satisfies_constraints;
 use crate::restore::volume_object;
+use crate::volume_record::VolumeRecord;
 
 impl Merge {
     /// Records the generations that the node's copies got at a time that the store has lost. `known`

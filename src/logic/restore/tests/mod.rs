@@ -11,8 +11,8 @@ use skep_model::volume_copy::{Mismatch, Stamp};
 use skep_model::volume_move::{self, Phase, VolumeMove};
 
 use super::*;
-use crate::data::VolumeRecord;
 use crate::fixture;
+use crate::volume_record::VolumeRecord;
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
 const WEB: ServiceId = ServiceId::new(1);
@@ -552,7 +552,7 @@ fn a_standby_fails_over_only_from_a_holder_that_has_reconnected() {
     let mut record = store.standbys().remove(0);
     record.copied.freshness = skep_model::standby::Freshness::Current;
     let is_refused = |store: &Store| {
-        let problem = crate::standby::plan::Plan::of(&Catalog::new(store, None), &record)
+        let problem = crate::data::standby::plan::Plan::of(&Catalog::new(store, None), &record)
             .failover_problem(&record);
         problem.is_some_and(|it| it.contains("has not reconnected since the swarm was restored"))
     };

@@ -17,8 +17,8 @@ use super::Context;
 use super::destination::{self, Destination};
 use super::health::{Health, RECHECK_INTERVAL};
 use super::io::{Action, Operation, Output, Status};
-use super::plan::{Plan, node_name};
 use super::rounds::Rounds;
+use crate::data::standby::plan::{Plan, node_name};
 use crate::manager::io::CommandError;
 use crate::volume_moves::io::Failure;
 

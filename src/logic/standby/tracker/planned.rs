@@ -6,9 +6,9 @@ use skep_model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase};
 use skep_model::volume::argument;
 
 use super::{OUTAGE_MAX, Tracker, absence};
+use crate::data::standby::plan::{DISPLACED, node_name};
 use crate::standby::Context;
 use crate::standby::io::Action;
-use crate::standby::plan::{DISPLACED, node_name};
 
 impl Tracker {
     /// The job of `Verifying`.

@@ -99,7 +99,7 @@ impl TrustRecord {
     }
 
     /// Whether the trust has been unchanged for `age`. False if the clock is before the build time.
-    pub(super) fn is_older_than(&self, age: Span, now: Wall) -> bool {
+    pub(crate) fn is_older_than(&self, age: Span, now: Wall) -> bool {
         now >= self.build_time && now.0.saturating_sub(self.stored.updated.0) >= age.0
     }
 
