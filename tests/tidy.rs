@@ -19,10 +19,46 @@ mod rust;
 
 /// Crates with their top-level modules. Each module may use only those after it, so they form no
 /// import cycle.
-const LAYERS: &[(&str, &[&str])] = &[("daemon", DAEMON_LAYERS), ("cli", CLI_LAYERS)];
+const LAYERS: &[(&str, &[&str])] =
+    &[("logic", LOGIC_LAYERS), ("daemon", DAEMON_LAYERS), ("cli", CLI_LAYERS)];
+
+const LOGIC_LAYERS: &[&str] = &[
+    "node",
+    "worker_session",
+    "standby",
+    "security",
+    "volume_moves",
+    "dispatcher",
+    "manager",
+    "restore",
+    "project",
+    "worker",
+    "volume_usage",
+    "orchestrator",
+    "trust",
+    "images",
+    "data",
+    "scheduler",
+    "restore_state",
+    "mesh",
+    "image_gc",
+    "command",
+    "cluster_events",
+    "allocator",
+    "view",
+    "store",
+    "failure_detector",
+    "worker_protocol",
+    "volume_record",
+    "template",
+    "task_status",
+    "restart_backoff",
+    "floating_ip",
+    "failover",
+    "codec",
+];
 
 const CLI_LAYERS: &[&str] = &[
-    "tests",
     "commands",
     "deploy",
     "attach",
@@ -177,7 +213,9 @@ fn layers_of(tree: &Tree, dir: &str, modules: &[&str]) -> Vec<String> {
     let prefix = format!("src/{dir}/");
     for (path, text) in rust_files(tree) {
         let Some(rest) = path.strip_prefix(&prefix) else { continue };
-        if ["lib.rs", "build.rs"].contains(&rest) {
+        // Tests may use any layer.
+        let is_test = rest.split(['/', '.']).any(|part| ["tests", "fixture"].contains(&part));
+        if is_test || ["lib.rs", "build.rs"].contains(&rest) {
             continue;
         }
         let from = rest.split(['/', '.']).next().unwrap_or("");
@@ -186,7 +224,6 @@ fn layers_of(tree: &Tree, dir: &str, modules: &[&str]) -> Vec<String> {
             continue;
         }
         let code = rust::strip_comments_and_literals(text);
-        // The unit tests at the end of a file may use any layer.
         let code = code.split("\nmod tests {").next().unwrap_or("");
         let mut named = rust::names_after(code, "crate");
         if rest == format!("{from}.rs") || rest == format!("{from}/mod.rs") {

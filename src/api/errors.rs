@@ -2,7 +2,7 @@
 
 use skep_daemon::error::RequestError;
 use skep_daemon::executor::logs::LogsError;
-use skep_logic::manager::io::CommandError;
+use skep_logic::command::CommandError;
 use skep_model::error_code::ErrorCode;
 use skep_model::host_error::{ErrorKind, HostError};
 

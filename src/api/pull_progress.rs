@@ -11,7 +11,7 @@ use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_daemon::engine::Engine;
 use skep_daemon::rpc::RpcClient;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::task::{PullStatus, Task};
 use skep_model::node::NodeState;
 use skep_model::status::Wait;

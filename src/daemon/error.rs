@@ -3,7 +3,7 @@
 use std::sync::mpsc::SyncSender;
 
 use skep_base::error_chain;
-use skep_logic::manager::io::CommandError;
+use skep_logic::command::CommandError;
 use skep_model::error_code::CodedError;
 
 /// The channel on which an API thread waits for its response.

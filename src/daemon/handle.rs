@@ -13,7 +13,7 @@ use skep_base::id::{ClusterId, NodeId};
 use skep_base::sync::RwLock;
 use skep_host::data::DataStore;
 use skep_host::runtime::Runtime;
-use skep_logic::manager::io::CommandError;
+use skep_logic::command::CommandError;
 use skep_logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use skep_logic::worker::io::RefusedPort;
 

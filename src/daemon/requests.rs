@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
-use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::command::Command;
+use skep_logic::command::Reply;
 use skep_logic::restore::ReturningNode;
 use skep_logic::standby;
 use skep_logic::store::Store;
+use skep_logic::view::View;
 use skep_logic::volume_moves::io::Progress;
 use skep_logic::worker::{Containers, LocalCommand};
 use skep_model::cluster::BootstrapOptions;

@@ -10,7 +10,7 @@ use skep_base::id::NodeId;
 use skep_base::time::Wall;
 use skep_host::gossip::Keys;
 use skep_logic::manager::Manager;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::worker::Worker;
 use skep_model::node::NodeState;
 

@@ -24,9 +24,9 @@ use skep_model::service::{
 };
 use skep_model::task::{Task, TaskState};
 
-use crate::manager::io::Command;
-use crate::orchestrator::status;
+use crate::command::Command;
 use crate::store::{INTERNAL_REQUEST, Store};
+use crate::task_status::status;
 use crate::trust::{StoredTrust, TrustRecord};
 
 pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {

@@ -8,7 +8,7 @@ use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_
 use skep_model::security::join_token::RootDigest;
 use skep_model::security::validity::{TimeSources, Validity};
 
-use crate::manager::io::Command;
+use crate::command::Command;
 use crate::store::Store;
 
 /// Delay before repeating the renewal of a stale certificate.

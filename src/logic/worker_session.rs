@@ -11,9 +11,9 @@ use skep_model::node::NodeState;
 use skep_model::protocol::peer::{CloseReason, MANAGERS_MAX, ManagerAddress, SessionUpdate};
 
 use crate::manager::Manager;
-use crate::manager::io::Assignments;
 use crate::mesh::{self, RecordKey};
 use crate::worker::{self, Worker};
+use crate::worker_protocol::Assignments;
 
 /// Maximum number of buffered messages. A real leader sends fewer before its assignments.
 const BUFFERED_MAX: usize = 64;

@@ -21,7 +21,7 @@ use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_daemon::event_log::{EVENTS_MAX, Record};
 use skep_daemon::handle::SwarmState;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::event::EventMessage;
 use skep_model::event::{Event, Kind, Scope};
 use skep_model::task::Task;

@@ -18,7 +18,7 @@ use skep_daemon::engine::Engine;
 use skep_daemon::event_log::Cursor;
 use skep_daemon::handle::SwarmState;
 use skep_daemon::rpc::ContainerQuery;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::container::ContainerSummary;
 use skep_model::node::NodeState;
 use smol::LocalExecutor;

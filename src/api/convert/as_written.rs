@@ -8,7 +8,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
 
 /// The patch from `normalised` to `written`. Empty if the cluster cannot store one yet.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skep_base::collections::BTreeMap;
 use skep_base::id::NetworkId;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::{Driver, Labels, Version};
 use skep_model::engine::{network as json, task as json_task};
 use skep_model::network::{GWBRIDGE, HOST, Network};

@@ -2,7 +2,7 @@
 
 use skep_base::base64;
 use skep_daemon::requests::Tokens;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::state::Reachability;
 use skep_model::engine::swarm::TlsInfo;
 use skep_model::engine::task::{

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use skep_base::base64;
 use skep_base::id::{ConfigId, SecretId};
-use skep_logic::manager::io::Payload;
+use skep_logic::command::Payload;
 use skep_model::engine::Driver;
 use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use skep_model::engine::payload::PayloadSpec;

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use skep_base::time::Wall;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::{Empty, Version, service as json};
 use skep_model::node::NodeState;
 use skep_model::protocol::route::Source;

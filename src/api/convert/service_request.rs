@@ -1,7 +1,7 @@
 //! Turns a client's service spec into the stored one, with its written values and its warnings.
 
 use serde_json::Value;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::Driver;
 use skep_model::engine::container_spec::{ContainerSpec, Mount};
 use skep_model::engine::service::ServiceSpec;

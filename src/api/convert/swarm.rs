@@ -1,7 +1,7 @@
 //! Converts the cluster to Engine API JSON, and records the written values of its spec.
 
 use skep_base::time::Span;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::as_written::AsWritten;
 use skep_model::cluster::Cluster;
 use skep_model::dispatcher::{Dispatcher, HEARTBEAT_MIN};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::ServiceId;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::{Version, task as json};
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};

@@ -3,7 +3,9 @@
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
-use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::command::Command;
+use skep_logic::command::CommandError;
+use skep_logic::view::View;
 use skep_logic::volume_usage::{self, VolumeCopy, problems};
 use skep_model::engine::state::CopyNodeState;
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};

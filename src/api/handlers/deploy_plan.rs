@@ -8,7 +8,7 @@ use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_logic::data::Catalog;
 use skep_logic::data::deploy::{Planner, Statuses};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::deploy::{DeployRequest, DeployedService};
 use skep_model::engine::volume::DataStatus;
 use skep_model::network::PREDEFINED;

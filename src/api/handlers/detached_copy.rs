@@ -1,7 +1,7 @@
 //! Serves the standby copies that this node has from an earlier swarm.
 
 use skep_daemon::engine::Engine;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::service::{MountKind, ServiceSpec};
 use skep_model::standby::{NodeAction, explain_detached};
 

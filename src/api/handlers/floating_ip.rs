@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::cluster::Cluster;
 use skep_model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
 use skep_model::node::{Node, NodeState};

@@ -7,7 +7,7 @@ use skep_base::id::ServiceId;
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::container::ContainerStanding;
 use skep_model::engine::task::LocalTasks;
 use skep_model::node::{Node, NodeState};

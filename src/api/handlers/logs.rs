@@ -18,7 +18,7 @@ use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::executor::logs::{LinesNext, LogSource};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::stream::{LogOrigin, MULTIPLEXED_STREAM, RAW_STREAM, StdStream};
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::{LOG_TASKS_MAX, LogsRequest, TaskLine};

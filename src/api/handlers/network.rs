@@ -2,8 +2,9 @@
 
 use skep_daemon::engine::Engine;
 use skep_daemon::handle::SwarmState;
-use skep_logic::manager::io::Reply as Done;
-use skep_logic::manager::io::{Command, View};
+use skep_logic::command::Command;
+use skep_logic::command::Reply as Done;
+use skep_logic::view::View;
 use skep_model::engine::network as json;
 use skep_model::error_code::ErrorCode;
 use skep_model::event::Kind;

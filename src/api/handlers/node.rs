@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_daemon::engine::Engine;
-use skep_logic::manager::io::{Command, View};
+use skep_logic::command::Command;
+use skep_logic::view::View;
 use skep_logic::volume_usage;
 use skep_model::engine::node as json;
 use skep_model::engine::swarm::TlsInfo;

@@ -5,8 +5,9 @@
 use skep_base::base64;
 use skep_base::id::{ConfigId, Id, SecretId};
 use skep_daemon::engine::Engine;
-use skep_logic::manager::io as manager;
-use skep_logic::manager::io::{Command, View};
+use skep_logic::command;
+use skep_logic::command::Command;
+use skep_logic::view::View;
 use skep_model::as_written::AsWritten;
 use skep_model::engine::payload::{self as json, PayloadComparison};
 use skep_model::engine::{Created, Driver, Labels, Version};
@@ -83,7 +84,7 @@ pub(super) fn create(
         PayloadKind::Secret => Command::CreateSecret(new),
         PayloadKind::Config => Command::CreateConfig(new),
     };
-    let manager::Reply::Created { id } = engine.command(command)? else {
+    let command::Reply::Created { id } = engine.command(command)? else {
         return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
     };
     Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))

@@ -9,7 +9,7 @@ use skep_base::sync::Mutex;
 use skep_daemon::engine::Engine;
 use skep_logic::images::tags::{self as loaded_tags, Choice};
 use skep_logic::images::{ImageCopy, Survey, copies, pulled as pulled_tags};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::task::{Platform, TaskSpec};
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::image::digest::Digest;

@@ -2,7 +2,8 @@
 //! access reach them, and no worker receives them.
 
 use skep_daemon::engine::Engine;
-use skep_logic::manager::io::{Command, View};
+use skep_logic::command::Command;
+use skep_logic::view::View;
 use skep_model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
 use skep_model::project_record::Folder;
 

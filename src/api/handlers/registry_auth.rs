@@ -7,8 +7,10 @@
 use skep_base::base64;
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
-use skep_logic::manager::io as manager;
-use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::command;
+use skep_logic::command::Command;
+use skep_logic::command::CommandError;
+use skep_logic::view::View;
 use skep_model::engine::image::{AuthConfig, RegistryAuthResponse};
 use skep_model::engine::system::AuthResponse;
 use skep_model::host_error::ErrorKind;
@@ -77,7 +79,7 @@ pub(super) fn write_service(
     image: &str,
     write: Command,
     warnings: &mut Vec<String>,
-) -> Result<manager::Reply, ApiError> {
+) -> Result<command::Reply, ApiError> {
     let Some(credentials) = from_header(request)? else {
         return Ok(engine.command(write)?);
     };

@@ -3,8 +3,9 @@
 use skep_base::encoding::schema::required_level;
 use skep_daemon::engine::Engine;
 use skep_daemon::engine::containers::check_task_spec;
-use skep_logic::manager::io as manager;
-use skep_logic::manager::io::{Command, View};
+use skep_logic::command;
+use skep_logic::command::Command;
+use skep_logic::view::View;
 use skep_logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
@@ -85,10 +86,10 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        manager::Reply::Created { id } => {
+        command::Reply::Created { id } => {
             Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
         }
-        manager::Reply::Done | manager::Reply::View(_) => Err(unexpected_reply()),
+        command::Reply::Done | command::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
@@ -156,8 +157,8 @@ pub(super) fn update(
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        manager::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
-        manager::Reply::Created { .. } | manager::Reply::View(_) => Err(unexpected_reply()),
+        command::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
+        command::Reply::Created { .. } | command::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 
@@ -166,8 +167,8 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
     let view = engine.view()?;
     let id = lookup(&view, name_or_id)?.id;
     match engine.command(Command::RemoveService { id })? {
-        manager::Reply::Done => Ok(Reply::empty(200)),
-        manager::Reply::Created { .. } | manager::Reply::View(_) => Err(unexpected_reply()),
+        command::Reply::Done => Ok(Reply::empty(200)),
+        command::Reply::Created { .. } | command::Reply::View(_) => Err(unexpected_reply()),
     }
 }
 

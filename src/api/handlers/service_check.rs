@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use skep_base::id::ServiceId;
 use skep_daemon::engine::containers::check_task_spec;
 use skep_daemon::error::RequestError;
-use skep_logic::manager::io::View;
 use skep_logic::manager::preview;
+use skep_logic::view::View;
 use skep_logic::volume_usage::start_first_warning;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 

@@ -1,7 +1,7 @@
 //! Warns about data that a service does not keep: the paths that its image declares as `VOLUME`,
 //! and writable binds without a claim.
 
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::volume_usage::unclaimed_bind_warning;
 use skep_model::image::reference::Reference;
 use skep_model::label;

@@ -16,7 +16,7 @@ use skep_base::id::{NodeId, TaskId};
 use skep_daemon::engine::Engine;
 use skep_logic::images::ImageCopy;
 use skep_logic::images::tags::{self as loaded_tags, Choice};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::compose_labels::mark_recreated;
 use skep_model::engine::task::{Platform, TaskSpec};
 use skep_model::image::record::ImageRecord;

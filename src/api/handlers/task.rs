@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::node::NodeState;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};

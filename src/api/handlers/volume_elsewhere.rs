@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use skep_daemon::engine::Engine;
 use skep_daemon::handle::SwarmState;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::volume_usage::{self, VolumeCopy, removal};
 use skep_model::engine::volume::{STATUS_NODE, Volume};
 use skep_model::node::NodeState;

@@ -2,7 +2,9 @@
 
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
-use skep_logic::manager::io::{Command, CommandError, View};
+use skep_logic::command::Command;
+use skep_logic::command::CommandError;
+use skep_logic::view::View;
 use skep_logic::volume_moves;
 use skep_logic::volume_moves::io::Progress;
 use skep_model::engine::volume as json;

@@ -1,7 +1,7 @@
 //! The metrics that only managers report: Raft, nodes and services.
 
 use skep_daemon::status::ManagerStatus;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::engine::standby::Standby;
 use skep_model::node::{Availability, NodeState, Role};
 use skep_model::service::Service;

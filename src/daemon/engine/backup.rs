@@ -4,7 +4,7 @@
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::dns::mdns;
-use skep_logic::manager::io::CommandError;
+use skep_logic::command::CommandError;
 use skep_logic::restore;
 use skep_logic::store::Store;
 use skep_model::engine::restore::RestoreStatus;

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::command::Command;
+use skep_logic::command::Reply;
 use skep_logic::standby;
+use skep_logic::view::View;
 use skep_logic::volume_moves::io::Progress;
 use skep_model::security::unlock_key::UnlockKey;
 use skep_model::volume_move::Phase;

@@ -4,8 +4,11 @@
 use std::sync::Arc;
 
 use skep_base::error_chain;
-use skep_logic::manager::io::{Command, CommandError, Reply, View};
+use skep_logic::command::Command;
+use skep_logic::command::CommandError;
+use skep_logic::command::Reply;
 use skep_logic::store::Store;
+use skep_logic::view::View;
 
 use super::cluster::Cluster;
 use crate::error::RequestError;

@@ -13,8 +13,8 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::Time;
 use skep_host::images::Lease;
-use skep_logic::manager::io::Assignments;
 use skep_logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
+use skep_logic::worker_protocol::Assignments;
 use skep_model::cluster::Fence;
 use skep_model::protocol::delivery::Contents;
 

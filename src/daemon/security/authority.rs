@@ -9,7 +9,7 @@ use skep_base::error_chain;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::time::Span;
 use skep_host::pki::{Authority, SigningRequest, subject_and_key};
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::manager::{Manager, wire};
 use skep_logic::node::Node;
 use skep_logic::node::io::Input;

@@ -1,7 +1,7 @@
 //! Generates unlock keys, and re-encrypts this manager's keys with them.
 
 use skep_host::secrets::vault::{AutolockChange, Vault};
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::node::io::StorageResult;
 use skep_logic::security::autolock;
 use skep_logic::store::Store;

@@ -8,9 +8,9 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::Outbox;
 use skep_logic::dispatcher::io::{Input, Output, SessionId, SessionRequest};
-use skep_logic::manager::io::Assignments;
 use skep_logic::manager::wire;
 use skep_logic::mesh;
+use skep_logic::worker_protocol::Assignments;
 use skep_model::protocol::peer::{CloseReason, Message, Refusal, Registration};
 
 use crate::rpc::{IncomingSession, NodeEvent, Rpc};

@@ -3,8 +3,8 @@
 
 use skep_base::error_chain;
 use skep_host::peers::Outbox;
-use skep_logic::manager::io::Report;
 use skep_logic::manager::wire;
+use skep_logic::worker_protocol::Report;
 use skep_logic::worker_session::{Input, LeaderMessage};
 use skep_model::protocol::peer::{CloseReason, Message};
 

@@ -23,7 +23,9 @@ use skep_model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec}
 use skep_model::task::{Address, Task, TaskState};
 
 use super::store::Store;
-use super::worker::EPHEMERAL_PORTS;
+
+/// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
+pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// First and last port that are picked when the user names none (Docker's range).
 pub const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;

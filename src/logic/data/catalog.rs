@@ -18,9 +18,9 @@ use skep_model::volume_copy::LEVEL;
 use skep_model::volume_move::VolumeMove;
 
 use super::{LocalData, local_data, mounted_names};
-use crate::manager::io::View;
 use crate::scheduler::NodeTable;
 use crate::store::Store;
+use crate::view::View;
 use crate::volume_record::VolumeRecord;
 
 #[derive(Debug)]

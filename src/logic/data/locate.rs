@@ -21,7 +21,7 @@ use skep_model::task::Task;
 use skep_model::volume::{self, Claim, argument};
 
 use super::{Catalog, Group, LocalData, image_volumes};
-use crate::orchestrator::satisfies_constraints;
+use crate::scheduler::constraint::satisfies_constraints;
 
 /// The nodes that have data which a task needs. The task may run only on one of them.
 #[derive(Debug)]

@@ -17,6 +17,7 @@ pub mod deploy;
 mod group;
 pub(crate) mod image_volumes;
 pub(crate) mod locate;
+pub(crate) mod moves;
 mod sources;
 pub mod standby;
 

@@ -11,7 +11,7 @@ use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, 
 use skep_model::task::{Task, TaskState};
 use skep_model::volume;
 
-use crate::orchestrator::status;
+use crate::task_status::status;
 use crate::template::{self, Context};
 
 /// Which tasks of a service see the same data under a volume name.

@@ -11,11 +11,12 @@ use skep_model::protocol::peer::{
     CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
 };
 
-use crate::manager::io::{Command, Report};
+use crate::command::Command;
 use crate::manager::{self, Manager};
 use crate::restore::ReturningNode;
 use crate::trust::TrustRecord;
 use crate::worker;
+use crate::worker_protocol::Report;
 
 /// Identifies one session. A node's next session has a different number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use skep_model::node::{Node, NodeDescription, Role};
 use skep_model::protocol::peer::{CertificateId, SessionUpdate};
 
 use super::io::{Output, SessionId, SessionRequest};
-use crate::manager::io::Command;
+use crate::command::Command;
 
 /// Delay before repeating a renewal request to a node whose role changed.
 const ROLE_RENEWAL_INTERVAL: Span = Span::from_secs(5);

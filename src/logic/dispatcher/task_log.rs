@@ -9,8 +9,8 @@ use skep_model::object::Stored;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume_move::VolumeMove;
 
+use crate::data::moves::mounted_volume;
 use crate::store::{Feed, Store};
-use crate::volume_moves::mounted_volume;
 
 /// Within one window, a slot gets one failure line and one move line per node.
 const WINDOW: Span = Span::from_secs(60);

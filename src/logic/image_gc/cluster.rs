@@ -9,7 +9,7 @@ use skep_model::image::reference::Reference;
 use skep_model::label;
 use skep_model::project_record::ProjectRecord;
 
-use crate::manager::io::View;
+use crate::view::View;
 
 /// The IDs of the `images` that the current or previous spec of a service refers to, and of
 /// those without a tag that a project needs after `down`. With a tag, only disk pressure removes them.

@@ -11,7 +11,7 @@ use skep_model::task::TaskState;
 
 use super::*;
 use crate::fixture;
-use crate::manager::io::View;
+use crate::view::View;
 
 fn digest(letter: char) -> Digest {
     Digest([u8::try_from(letter).unwrap(); 32])

@@ -11,7 +11,7 @@ use skep_model::task::TaskState;
 
 use super::Survey;
 use crate::fixture;
-use crate::manager::io::View;
+use crate::view::View;
 
 pub(super) fn platform(arch: &str) -> Platform {
     Platform { os: "linux".to_owned(), arch: arch.to_owned(), variant: String::new() }

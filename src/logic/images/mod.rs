@@ -19,8 +19,8 @@ use skep_model::image::inventory::{HeldImage, Inventory};
 use skep_model::image::reference::Reference;
 use skep_model::node::Node;
 
-use super::manager::io::View;
 use super::scheduler::can_run;
+use crate::view::View;
 
 /// The images of each node that responded.
 pub type Survey = BTreeMap<NodeId, Inventory>;

@@ -9,7 +9,7 @@ use skep_model::image::reference::Reference;
 use skep_model::service::Service;
 
 use super::{ImageCopy, Survey, copies};
-use crate::manager::io::View;
+use crate::view::View;
 
 /// The pulled copies that apply to one service.
 #[derive(Debug, Default)]

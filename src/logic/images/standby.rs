@@ -15,8 +15,8 @@ use skep_model::service::{Mode, Service};
 use skep_model::task::TaskState;
 
 use super::{Survey, copies};
-use crate::manager::io::View;
 use crate::scheduler::{has_devices, meets_constraints, supports_platform};
+use crate::view::View;
 
 /// The number of eligible nodes that should have an image.
 const COPIES: usize = 2;

@@ -9,7 +9,7 @@ use skep_model::image::reference::Reference;
 use skep_model::image::tag_record::TagRecord;
 
 use super::{ImageCopy, Survey, copies};
-use crate::manager::io::View;
+use crate::view::View;
 
 /// The feature level of the first release whose nodes fetch images from each other.
 pub(super) const LEVEL: u32 = 5;

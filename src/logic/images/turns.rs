@@ -135,7 +135,7 @@ impl Turns {
 mod tests {
     use super::*;
     use crate::images::fixture::{image, view};
-    use crate::manager::io::View;
+    use crate::view::View;
 
     fn at(secs: u64) -> Time {
         Time(0) + Span::from_secs(secs)

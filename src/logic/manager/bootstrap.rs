@@ -10,9 +10,10 @@ use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::service::Labels;
 
 use super::command::{CommandOutcome, Request};
-use super::io::{CommandError, Input, Output};
+use super::io::{Input, Output};
 use super::{Leadership, Manager};
 use crate::allocator::{self, subnets};
+use crate::command::CommandError;
 
 /// Default number of terminal tasks retained per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;

@@ -16,16 +16,20 @@ use skep_model::security::registry_auth;
 use skep_model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use skep_model::spec_check::ValidSpec;
 
-use super::io::{Command, CommandError, Output, Reply, View};
+use super::io::Output;
 use super::nodes::{NewNode, dispatcher_of};
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
 use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
 use crate::allocator;
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::orchestrator::{history_limit, job_status};
-use crate::restore::hold_reason;
+use crate::restore_state::hold_reason;
 use crate::scheduler::TASKS_PER_NODE_MAX;
 use crate::store::Store;
+use crate::view::View;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
 pub(super) type CommandOutcome = Result<Option<Reply>, CommandError>;

@@ -18,8 +18,9 @@ use skep_base::time::{Now, Span, Time};
 use skep_model::task::{Task, TaskState};
 use skep_raft::io::{self as raft, Ticket};
 
-use super::io::{CommandError, Output};
+use super::io::Output;
 use super::{DISK_BACKOFF_MAX, DISK_BACKOFF_MIN, Leadership, Manager};
+use crate::command::CommandError;
 
 /// Backoff state after a rejected write.
 #[derive(Clone, Copy, Debug)]

@@ -25,11 +25,12 @@ use skep_model::volume_copy::{self, Claims};
 use skep_model::volume_move;
 
 use super::delivery::{self, DeliverySettings, Recipient};
-use super::io::{Assignments, Output};
+use super::io::Output;
 use super::report::Reports;
 use crate::data::Catalog;
 use crate::restore::FenceRecord;
 use crate::store::{Effect, Store};
+use crate::worker_protocol::Assignments;
 
 /// What has been sent to one worker.
 #[derive(Debug, Default)]

@@ -17,7 +17,9 @@ use skep_model::object::{Object, ObjectId};
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
-use super::io::{CommandError, Output, Reply};
+use super::io::Output;
+use crate::command::CommandError;
+use crate::command::Reply;
 
 /// The rollback window: how long all nodes must support a level, without interruption, before the
 /// leader raises the cluster to it.

@@ -7,11 +7,11 @@ use skep_base::time::{Now, Span, Time};
 use skep_model::entry::Change;
 use skep_model::object::ObjectId;
 
-use super::io::Adopted;
-use super::report::truncate_status;
 use super::{LeaderState, Manager};
 use crate::orchestrator::{self, RestartChain, Transaction};
 use crate::scheduler::rebalance::{LastMove, REBALANCE_INTERVAL, rebalance};
+use crate::task_status::truncate_status;
+use crate::worker_protocol::Adopted;
 
 /// Delay before rechecking a node whose tasks were proposed as orphaned.
 const ORPHAN_RECHECK_INTERVAL: Span = Span::from_secs(60);

@@ -99,7 +99,8 @@ mod tests {
     use skep_raft::io::{Body, Message, Recovered, Timing};
 
     use super::*;
-    use crate::manager::io::{Command, Config, Input, Output};
+    use crate::command::Command;
+    use crate::manager::io::{Config, Input, Output};
 
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 

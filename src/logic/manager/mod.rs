@@ -63,16 +63,17 @@ use self::dispatch::Dispatch;
 use self::feature_level::ScheduledRaise;
 pub(crate) use self::feature_level::TooOld;
 use self::inflight::InFlightQueue;
-use self::io::{Adopted, Command, Config, Input, Output};
+use self::io::{Config, Input, Output};
 use self::mesh::Mesh;
 use self::report::Reports;
-pub(crate) use self::report::truncate_status;
 pub use self::spec_rules::preview;
+use crate::command::Command;
 use crate::failover::Failover;
 use crate::orchestrator::{self, ServiceState, Transaction};
 use crate::scheduler::NodeTable;
 use crate::scheduler::rebalance::LastMove;
 use crate::store::{Feed, Store};
+use crate::worker_protocol::Adopted;
 
 /// Minimum backoff before retrying internal writes after the disk rejected one.
 pub(crate) const DISK_BACKOFF_MIN: Span = Span::from_secs(1);

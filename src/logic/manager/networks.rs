@@ -11,8 +11,8 @@ use skep_model::task::Task;
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
-use super::io::CommandError;
 use crate::allocator::{self, AddressError, subnets};
+use crate::command::CommandError;
 
 /// Maximum number of networks, each of which costs a node a few kernel rules.
 const NETWORKS_MAX: usize = 1_024;

@@ -14,13 +14,13 @@ use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_
 use skep_model::task::{Task, TaskState};
 
 use super::command::{CommandOutcome, Request};
-use super::io::CommandError;
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 use super::write::LOSS_OF_QUORUM;
 use super::{LeaderState, Leadership, Manager};
+use crate::command::CommandError;
 use crate::failure_detector::SESSION_TIMEOUT;
 use crate::orchestrator::{self, ORPHAN_AFTER, Transaction};
-use crate::restore;
+use crate::restore_state::latest_restore;
 use crate::store::Store;
 
 impl Manager {
@@ -242,7 +242,7 @@ impl Manager {
     /// a manager that a restore has replaced.
     pub(super) fn await_node(&mut self, id: NodeId, until: Time) {
         let store = &self.leader.planned;
-        let is_replaced = restore::read(store)
+        let is_replaced = latest_restore(store)
             .is_some_and(|it| it.former_managers.contains_key(&id) && it.pending.contains(&id));
         if !is_replaced && store.tasks_of_node(id).any(|task| task.is_active() && task.slot > 0) {
             self.leader.failover.wait_for(id, until);

@@ -10,7 +10,8 @@ use skep_model::service::{ContainerSpec, Labels};
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
-use super::io::{CommandError, Payload};
+use crate::command::CommandError;
+use crate::command::Payload;
 
 impl Manager {
     pub(super) fn create_secret(&mut self, request: Request, new: Payload) -> CommandOutcome {
@@ -179,7 +180,9 @@ mod tests {
     use skep_raft::io::Recovered;
 
     use super::*;
-    use crate::manager::io::{Command, Input, Output, Reply};
+    use crate::command::Command;
+    use crate::command::Reply;
+    use crate::manager::io::{Input, Output};
     use crate::manager::tests::bootstrap;
 
     const NOW: Now = Now { mono: Time(1), wall: Wall(1) };

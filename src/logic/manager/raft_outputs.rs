@@ -7,10 +7,12 @@ use skep_base::time::{Now, Time};
 use skep_raft::io::{self as raft, Entry, Payload, Snapshot, Write};
 
 use super::inflight::InFlight;
-use super::io::{CommandError, Output, Reply};
+use super::io::Output;
 use super::write::{STATE_BYTES_MAX, all_services, reply};
 use super::{LeaderState, Leadership, Manager};
 use crate::codec;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::store::{Applied, Feed, Store};
 
 /// Hint for log data that this release cannot decode.

@@ -4,7 +4,8 @@ use skep_model::container::{LEVEL, ReplicaCommand};
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
-use super::io::{CommandError, Reply};
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::orchestrator::{Transaction, execute_replica_command};
 
 impl Manager {

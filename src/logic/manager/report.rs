@@ -2,7 +2,7 @@
 //!
 //! A state before `Running` is logged only after one second, because most tasks pass through faster
 //! and the worker resends any state that is lost with the manager. Other states are batched for
-//! [`Config::report_batch`](super::io::Config). A released address is logged with the next write,
+//! [`Config::report_batch`](crate::manager::io::Config). A released address is logged with the next write,
 //! or after [`CLEANUP_DELAY`]. A state that an update waits for is logged at once, because a delay
 //! would add to the downtime.
 //!
@@ -17,23 +17,18 @@ use skep_model::entry::Change;
 use skep_model::object::{Object, ObjectId};
 use skep_model::task::{Task, TaskState, TaskStatus};
 
-use super::io::Report;
 use super::{LeaderState, Leadership, Manager};
 use crate::data::mounted_names;
 use crate::orchestrator;
 use crate::store::{Effect, Store};
+use crate::task_status::truncate_status;
+use crate::worker_protocol::Report;
 
 /// Delay before a state that precedes `Running` is logged.
 pub(super) const EARLY_STATE_DELAY: Span = Span::from_secs(1);
 
 /// Maximum delay for logging a released address when no task is waiting.
 pub(super) const CLEANUP_DELAY: Span = Span::from_secs(30);
-
-/// Size limit in bytes for a status's message and for its error.
-const STATUS_TEXT_MAX: usize = 4 << 10;
-
-/// Maximum number of ports in a status.
-const STATUS_PORTS_MAX: usize = 1_024;
 
 /// The uncommitted reports for one task.
 #[derive(Clone, Debug)]
@@ -127,15 +122,6 @@ impl Reports {
             Some(_) | None => Arc::clone(task),
         }
     }
-}
-
-/// Truncates a status for the store, because a worker may send any size.
-pub(crate) fn truncate_status(mut status: TaskStatus) -> TaskStatus {
-    for text in [&mut status.message, &mut status.err] {
-        text.truncate(text.floor_char_boundary(STATUS_TEXT_MAX));
-    }
-    status.ports.truncate(STATUS_PORTS_MAX);
-    status
 }
 
 /// Whether another task of the slot waits for this one to reach `state`: the old task of an update

@@ -13,6 +13,7 @@ use skep_model::volume_copy::LEVEL;
 use super::io::Input;
 use super::{Leadership, Manager};
 use crate::restore::{self, FenceRecord, LocalState, ReturningNode, WORKER_TIMEOUT, exceeds};
+use crate::restore_state::{hold_reason, latest_restore};
 use crate::store::Store;
 use crate::worker::Worker;
 
@@ -20,8 +21,8 @@ use crate::worker::Worker;
 /// leader still waits for workers.
 pub(super) fn is_suspended(store: &Store, id: ServiceId) -> bool {
     let Some(service) = store.service(id) else { return false };
-    restore::hold_reason(service).is_some()
-        || restore::read(store).is_some_and(|it| !it.settled && service.meta.version < it.index)
+    hold_reason(service).is_some()
+        || latest_restore(store).is_some_and(|it| !it.settled && service.meta.version < it.index)
 }
 
 impl Manager {
@@ -170,7 +171,7 @@ impl Manager {
         }
         let (planned, joined) = (&self.leader.planned, &self.leader.joined);
         let settled = RestoreRecord { settled: true, ..RestoreRecord::default() };
-        let mut record = restore::read(planned).unwrap_or(settled);
+        let mut record = latest_restore(planned).unwrap_or(settled);
         if record.pending.contains(&node.id) {
             return true;
         }
@@ -190,7 +191,7 @@ impl Manager {
     /// Lets the orchestrator resume once all workers are back, or at the timeout.
     pub(super) fn settle_restore(&mut self, now: Now) {
         let leader = &mut self.leader;
-        let Some(mut record) = restore::read(&leader.planned).filter(|it| !it.settled) else {
+        let Some(mut record) = latest_restore(&leader.planned).filter(|it| !it.settled) else {
             return;
         };
         let deadline = *leader.restore_deadline.get_or_insert(now.mono + WORKER_TIMEOUT);

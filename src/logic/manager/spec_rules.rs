@@ -6,10 +6,11 @@ use skep_base::id::NodeId;
 use skep_model::label;
 use skep_model::service::ServiceSpec;
 
-use super::io::{CommandError, View};
 use crate::allocator::fixed;
+use crate::command::CommandError;
 use crate::scheduler::constraint::Constraint;
 use crate::template;
+use crate::view::View;
 
 /// Validates `spec` as the first or next spec of its service, and returns the nodes that satisfy its
 /// constraints. Whether its ports are free and its references exist is left to the caller.

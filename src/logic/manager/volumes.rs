@@ -9,7 +9,7 @@ use skep_model::volume_move::{LEVEL, MoveCommand};
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
-use super::io::CommandError;
+use crate::command::CommandError;
 use crate::orchestrator::{self, Transaction};
 
 impl Manager {

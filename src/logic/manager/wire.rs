@@ -15,10 +15,14 @@ use skep_base::id::{Id, RequestId};
 use skep_model::node::NodeDescription;
 use skep_raft::io::PROPOSAL_BYTES_MAX;
 
-use super::io::{Assignments, Command, CommandError, Reply, Report};
 use crate::codec::frame;
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::mesh;
 use crate::store::INTERNAL_REQUEST;
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 /// The message version of this release.
 const VERSION: u16 = 2;

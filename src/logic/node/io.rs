@@ -11,7 +11,9 @@ use skep_model::protocol::peer::{CertificateId, CloseReason, Refusal};
 use skep_model::security::cluster_trust::ClusterTrust;
 use skep_model::security::unlock_key::UnlockKey;
 
-use crate::manager::io::{Command, CommandError, Reply};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::manager::{self, Manager};
 use crate::security::admission::Candidate;
 use crate::trust::{StoredTrust, TrustRecord};

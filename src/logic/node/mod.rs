@@ -39,6 +39,7 @@ use self::local_worker::LocalWorker;
 pub use self::proposals::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use self::quorum::LeaveRefusal;
 use self::role::RoleState;
+use crate::command::Command;
 use crate::manager::{self, Manager};
 use crate::restore::LocalState;
 use crate::standby;
@@ -94,7 +95,7 @@ impl Context<'_> {
         &mut self,
         input: volume_moves::io::Input,
         leader: Option<&Manager>,
-    ) -> Vec<(volume_moves::io::Ticket, manager::io::Command)> {
+    ) -> Vec<(volume_moves::io::Ticket, Command)> {
         use volume_moves::io::Output::{Cancel, Start, Submit};
         let (mut outputs, mut commands) = (Vec::new(), Vec::new());
         self.moves.step(self.now.mono, input, leader, &mut outputs);
@@ -113,13 +114,13 @@ impl Context<'_> {
         &mut self,
         input: standby::io::Input,
         leader: Option<&Manager>,
-    ) -> Vec<(u64, manager::io::Command)> {
+    ) -> Vec<(u64, Command)> {
         use standby::io::Output::{Cancel, Start, Submit};
         let (mut outputs, mut commands) = (Vec::new(), Vec::new());
         self.standbys.step(self.now, input, leader, &mut outputs);
         for output in outputs {
             match output {
-                Submit(id, command) => commands.push((id, manager::io::Command::Standby(command))),
+                Submit(id, command) => commands.push((id, Command::Standby(command))),
                 Start(operation) => self.out.push(Output::StartStandbyOperation(operation)),
                 Cancel(id) => self.out.push(Output::CancelStandbyOperation(id)),
             }

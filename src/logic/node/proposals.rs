@@ -14,8 +14,11 @@ use skep_model::node::{Availability, Role};
 
 use super::Context;
 use super::io::{CommandResult, Output};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::dispatcher::io::SessionId;
-use crate::manager::io::{Command, CommandError, Input, Reply};
+use crate::manager::io::Input;
 use crate::manager::{self, Manager};
 use crate::volume_moves::io::Ticket;
 

@@ -3,9 +3,9 @@
 
 use super::Context;
 use super::io::{Output, SecurityOutput, StorageJob};
+use crate::command::Command;
 use crate::dispatcher::Dispatcher;
 use crate::manager::Manager;
-use crate::manager::io::Command;
 use crate::security::autolock::{self, AutolockReconciler};
 use crate::security::rotation::{self, Rotation};
 use crate::store::Store;

@@ -14,12 +14,14 @@ use skep_model::security::unlock_key::UnlockKey;
 
 use super::io::{Environment, Input, Output, SecurityOutput, StorageJob, StorageResult};
 use super::{Config, LEADERLESS_TIMEOUT, Node};
+use crate::command::Command;
+use crate::command::CommandError;
 use crate::fixture;
-use crate::manager::io::{Assignments, Command, CommandError};
 use crate::manager::{self, Manager};
 use crate::trust::{StoredTrust, TrustRecord};
 use crate::worker::queue::{self, WorkerQueue};
 use crate::worker::{self, Worker};
+use crate::worker_protocol::Assignments;
 
 const ID: NodeId = NodeId::new(1);
 
@@ -255,7 +257,9 @@ fn a_demoted_manager_gets_the_result_of_its_applied_command() {
     for from in [ID, NodeId::new(2)] {
         let out = test.step([Input::Forwarded { from, request, command: command.clone() }]);
         let is_created = |it: &Output| {
-            use manager::io::{Output::Reply, Reply::Created};
+            use manager::io::Output::Reply;
+
+            use crate::command::Reply::Created;
             matches!(it, Output::Manager(Reply { reply: Ok(Created { .. }), .. }))
         };
         assert!(out.iter().any(is_created), "{from}: {out:?}");

@@ -12,7 +12,7 @@ use skep_model::object::Meta;
 use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::transaction::Transaction;
-use crate::worker::CHAIN_MAX;
+use crate::worker_protocol::CHAIN_MAX;
 
 /// The error for a task whose final status the worker has lost.
 const ERR_STATUS_LOST: &str = "how it ended is not known any more";

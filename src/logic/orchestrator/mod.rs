@@ -40,11 +40,9 @@ pub(crate) use self::nodes::{
     ORPHAN_AFTER, affected_services, final_status, move_task, orphan_all,
 };
 pub(crate) use self::reaper::limit as history_limit;
-pub(crate) use self::restart::{BACKOFF_MAX, is_early_exit};
 pub(crate) use self::schedule::job_status;
 pub(crate) use self::standby::execute as execute_standby_command;
 pub use self::transaction::Transaction;
-pub(crate) use self::transaction::{satisfies_constraints, status};
 use self::update::Progress;
 pub(crate) use self::volumes::{
     execute as execute_claim_command, release as release_volume, stop_unsafe_tasks, update_records,

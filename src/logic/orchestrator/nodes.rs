@@ -36,11 +36,12 @@ use skep_model::node::{Availability, Node, NodeState};
 use skep_model::service::{Service, UpdateState};
 use skep_model::task::{Task, TaskState, TaskStatus};
 
-use super::transaction::{SlotKey, Transaction, satisfies_constraints};
+use super::transaction::{SlotKey, Transaction};
 use super::{ServiceState, WakeTime};
 use super::{handover, moves, placement, restart, update, volumes};
 use crate::failover::RETURN_TIMEOUT;
 use crate::scheduler;
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::store::Store;
 
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit

@@ -10,12 +10,13 @@ use skep_model::node::{Availability, NodeState};
 use skep_model::service::Mode;
 use skep_model::task::{Task, TaskState};
 
-use super::transaction::{SlotKey, Slots, Transaction, creation_order, status};
+use super::transaction::{SlotKey, Slots, Transaction, creation_order};
 use super::{containers, handover, moves, restart, standby, update, volumes};
 use crate::data::image_volumes::keeps_image_volumes;
 use crate::data::locate::{group_nodes, locate};
 use crate::data::named_mounts;
 use crate::scheduler::MemoryPolicy;
+use crate::task_status::status;
 use crate::{allocator, scheduler};
 
 /// Placement hints that a new task inherits from its slot.

@@ -15,33 +15,24 @@
 
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time, Wall};
-use skep_model::service::{RestartCondition, RestartPolicy, Service};
+use skep_model::service::{RestartCondition, Service};
 use skep_model::task::{Task, TaskState};
 
 use super::nodes::{self, StartBlocker};
 use super::transaction::{SlotKey, Transaction};
 use super::{ServiceState, WakeTime, handover, jobs, reaper, update};
 use crate::data::exclusive_volume;
+use crate::restart_backoff::{BACKOFF_MAX, is_early_exit};
 
 /// How long a successor waits for its predecessor to stop. There is no limit if it needs that
 /// task's volume, ports or reservations.
 pub(super) const PREDECESSOR_STOP_TIMEOUT: Span = Span::from_secs(60);
-
-/// A task that ran this long does not count as an early exit.
-const STABLE_AFTER: Span = Span::from_secs(10);
-
-/// The same for a task that fails under the default delay. A restart writes about 0.7 MB, so a
-/// failure every 12 s would cost gigabytes a day.
-const STABLE_AFTER_FAILURE: Span = Span::from_secs(60);
 
 /// Consecutive early exits before the backoff starts.
 pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 
 /// Shortest delay that is doubled.
 pub(super) const BACKOFF_MIN: Span = Span::from_secs(1);
-
-/// Longest delay, unless the policy's own is longer.
-pub(crate) const BACKOFF_MAX: Span = Span::from_secs(300);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
 /// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
@@ -206,32 +197,6 @@ fn exited_early(task: &Task, service: &Service, exited: Wall) -> bool {
     is_early_exit(task, task.status.state, Some(Span(ran)))
 }
 
-/// Whether exiting in `state` after running for `ran` (`None`: never started) counts toward the
-/// backoff. A service with a longer delay than the default runs periodically, so its successful
-/// exits do not count.
-pub(crate) fn is_early_exit(task: &Task, state: TaskState, ran: Option<Span>) -> bool {
-    let policy = &task.spec.restart;
-    let is_within = |limit| ran.is_none_or(|ran| ran < limit);
-    match state {
-        TaskState::Rejected => true,
-        TaskState::Failed if has_default_pace(task) => is_within(STABLE_AFTER_FAILURE),
-        TaskState::Failed => is_within(STABLE_AFTER),
-        TaskState::Complete => {
-            is_within(STABLE_AFTER) && policy.delay <= RestartPolicy::default().delay
-        }
-        _ => false,
-    }
-}
-
-/// Whether the user has chosen neither a delay nor a limit of attempts. A backoff could keep the
-/// attempts from ever reaching their limit within its window.
-fn has_default_pace(task: &Task) -> bool {
-    let policy = &task.spec.restart;
-    let default = RestartPolicy::default().delay;
-    let default = if task.kind().is_compose() { RestartPolicy::COMPOSE_DELAY } else { default };
-    policy.delay == default && policy.max_attempts == 0
-}
-
 /// The delay that the task was created with.
 fn original_delay(task: &Task) -> Span {
     let until = task.not_before.unwrap_or_default();
@@ -307,39 +272,6 @@ pub(super) fn promote(
                     service_state.start_times.remove(id);
                 }
             }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-
-    use skep_model::fixture;
-
-    use super::*;
-
-    #[test]
-    fn only_failures_under_the_default_policy_count_for_a_minute() {
-        use TaskState::{Complete, Failed};
-        // Compose, delay, maximum attempts, final state, and the run time that no longer counts.
-        for case @ (compose, delay, max_attempts, state, stable_after) in [
-            (false, 5, 0, Failed, 60),
-            (true, 1, 0, Failed, 60),
-            (false, 1, 0, Failed, 10),
-            (true, 5, 0, Failed, 10),
-            (false, 5, 9, Failed, 10),
-            (false, 5, 0, Complete, 10),
-            (true, 1, 0, Complete, 10),
-        ] {
-            let mut task = fixture::task();
-            let spec = &mut task.spec;
-            (spec.restart.delay, spec.restart.max_attempts) =
-                (Span::from_secs(delay), max_attempts);
-            if compose {
-                skep_model::compose_labels::mark(&mut spec.container.labels, "app", "web", false);
-            }
-            let counts = |seconds| is_early_exit(&task, state, Some(Span::from_secs(seconds)));
-            assert!(counts(stable_after - 1) && !counts(stable_after), "{case:?}");
         }
     }
 }

@@ -12,21 +12,22 @@ use skep_base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::entry::Change;
-use skep_model::node::{Node, NodeDescription, NodeState};
+use skep_model::node::{NodeDescription, NodeState};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::resource::Resource;
 use skep_model::service::{Labels, Mode, Service};
 use skep_model::standby::{self, Standby};
-use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::task::{Task, TaskState};
 use skep_model::volume;
 use skep_model::volume_move::{self, VolumeMove};
 
 use super::jobs;
 use crate::allocator::AddressPicker;
 use crate::data::{Catalog, image_volumes};
-use crate::scheduler::constraint::Constraint;
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::scheduler::{NodeTable, Overlay};
 use crate::store::Store;
+use crate::task_status::status;
 use crate::volume_record::VolumeRecord;
 
 /// Identifies a task's slot: a number, or a node in a global service.
@@ -440,25 +441,7 @@ fn resource_change(
     }))))
 }
 
-/// Whether the node fulfils all constraints.
-pub(crate) fn satisfies_constraints(node: &Node, constraints: &[String]) -> bool {
-    constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
-}
-
 /// Sort key for creation order. The counters come first because the wall clock can jump.
 pub(super) fn creation_order(task: &Task) -> (u64, u64, Wall, Option<Wall>) {
     (task.spec_version, task.job_iteration, task.meta.created, task.not_before)
-}
-
-/// A status with no error, pid, exit code or ports.
-pub(crate) fn status(state: TaskState, timestamp: Wall, message: &str) -> TaskStatus {
-    TaskStatus {
-        state,
-        timestamp,
-        message: message.to_owned(),
-        err: String::new(),
-        pid: 0,
-        exit_code: None,
-        ports: Vec::new(),
-    }
 }

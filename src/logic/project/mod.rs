@@ -24,7 +24,7 @@ use skep_model::volume::{Claim, argument, is_bind};
 
 use super::data::locate::followed_claim;
 use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
-use super::orchestrator::satisfies_constraints;
+use crate::scheduler::constraint::satisfies_constraints;
 
 #[derive(Debug)]
 pub struct Project<'a> {

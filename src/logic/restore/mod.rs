@@ -49,9 +49,8 @@ use skep_model::object::{Meta, Object};
 use skep_model::protocol::peer::ManagerAddress;
 use skep_model::resource::Resource;
 use skep_model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
-use skep_model::service::{ContainerSpec, Labels, Service, UpdateState};
+use skep_model::service::{ContainerSpec, Labels, Service};
 use skep_model::standby::ReportedCopy;
-use skep_model::status::Hold;
 use skep_model::task::Task;
 use skep_model::volume;
 use skep_model::volume_move::{self, Phase, VolumeMove};
@@ -61,7 +60,8 @@ pub(crate) use self::merge::merge;
 use crate::codec;
 use crate::data::{Catalog, copy_problem, local_data};
 use crate::mesh::MeshRecord;
-use crate::orchestrator::satisfies_constraints;
+use crate::restore_state::{hold_reason, latest_restore};
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::store::{INTERNAL_REQUEST, Store};
 use crate::volume_record::VolumeRecord;
 use crate::worker::Worker;
@@ -233,12 +233,6 @@ fn apply(store: &mut Store, objects: Vec<Object>, time: Wall) {
     store.apply(store.index() + 1, &entry);
 }
 
-/// The record of the latest restore, if the cluster was ever restored.
-#[must_use]
-pub(crate) fn read(store: &Store) -> Option<RestoreRecord> {
-    RestoreRecord::decode(&store.resource_named(RESOURCE_KIND, RESOURCE_NAME)?.payload).ok()
-}
-
 /// The resource that holds `record`. It gets `new_id` if the store has none yet.
 pub(crate) fn to_object(
     store: &Store,
@@ -253,20 +247,21 @@ pub(crate) fn to_object(
 /// valid certificate but is not in the store has joined after the backup.
 #[must_use]
 pub(crate) fn needs_merge(store: &Store, node: NodeId) -> bool {
-    read(store).is_some_and(|it| it.pending.contains(&node) || store.node(node).is_none())
+    latest_restore(store).is_some_and(|it| it.pending.contains(&node) || store.node(node).is_none())
 }
 
 /// Whether a node has neither reconnected nor been removed since a restore.
 #[must_use]
 pub(crate) fn has_missing_nodes(store: &Store) -> bool {
-    read(store).is_some_and(|record| record.pending.iter().any(|id| store.node(*id).is_some()))
+    latest_restore(store)
+        .is_some_and(|record| record.pending.iter().any(|id| store.node(*id).is_some()))
 }
 
 /// Whether a node has not reconnected since this cluster was restored or forced.
 #[must_use]
 pub(crate) fn is_left_behind(store: &Store, node: NodeId) -> bool {
     let absent = FenceRecord::read(store).absent.remove(&node);
-    read(store).is_some_and(|it| it.pending.contains(&node))
+    latest_restore(store).is_some_and(|it| it.pending.contains(&node))
         || absent.zip(store.cluster()).is_some_and(|(fence, it)| fence.epoch < it.epoch)
 }
 
@@ -275,20 +270,13 @@ pub(crate) fn is_left_behind(store: &Store, node: NodeId) -> bool {
 /// its address.
 #[must_use]
 pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
-    let RestoreRecord { former_managers, pending, .. } = read(store).unwrap_or_default();
+    let RestoreRecord { former_managers, pending, .. } = latest_restore(store).unwrap_or_default();
     let all = former_managers.into_iter().map(|(node, address)| ManagerAddress { node, address });
     let may_return = |manager: &ManagerAddress| {
         store.node(manager.node).is_some()
             || store.nodes().all(|node| stored_address(node) != manager.address)
     };
     all.filter(|it| pending.contains(&it.node) && may_return(it)).collect()
-}
-
-/// Why a service is held, if it is.
-#[must_use]
-pub fn hold_reason(service: &Service) -> Option<Hold> {
-    let status = service.update_status.as_ref().filter(|it| it.state == UpdateState::Paused)?;
-    Hold::decode(&status.message)
 }
 
 /// Whether a service was rebuilt from its tasks, and the user has not updated it since.
@@ -300,7 +288,7 @@ fn is_reconstructed(service: &Service) -> bool {
 /// that the node itself reported, that is what the scheduler could have given the node anyway.
 #[must_use]
 pub(crate) fn authorized_spec<'a>(store: &'a Store, task: &'a Task) -> Option<&'a ContainerSpec> {
-    if task.spec_version != REPORTED_VERSION || read(store).is_none() {
+    if task.spec_version != REPORTED_VERSION || latest_restore(store).is_none() {
         return Some(&task.spec.container);
     }
     let service = store.service(task.service).filter(|it| !is_reconstructed(it))?;
@@ -355,7 +343,7 @@ pub fn status(store: &Store) -> Option<RestoreStatus> {
     let (epoch, mut absent) = (store.cluster()?.epoch, FenceRecord::read(store).absent);
     absent.retain(|_, fence| fence.epoch < epoch);
     let settled = || RestoreRecord { settled: true, ..RestoreRecord::default() };
-    let mut record = read(store).or_else(|| (!absent.is_empty()).then(settled))?;
+    let mut record = latest_restore(store).or_else(|| (!absent.is_empty()).then(settled))?;
     record.pending.extend(absent.into_keys());
     let missing = record.pending.iter().filter_map(|id| store.node(*id)).map(|node| {
         let claimed = store.volumes().filter(|(_, it)| it.is_claimed_on(node.id));

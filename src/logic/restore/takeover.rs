@@ -19,8 +19,9 @@ use skep_model::status::Hold;
 use skep_model::volume::Claim;
 
 use super::merge::removed_nodes;
-use super::{ReturningNode, apply, hold_reason, merge, read, rebuild, resource_object, to_object};
+use super::{ReturningNode, apply, merge, rebuild, resource_object, to_object};
 use crate::data::{Catalog, Group};
+use crate::restore_state::{hold_reason, latest_restore};
 use crate::store::Store;
 use crate::volume_record::VolumeRecord;
 
@@ -76,7 +77,7 @@ pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Res
     if survivor.state.is_none() {
         return Ok(());
     }
-    let mut record = read(store).unwrap_or_default();
+    let mut record = latest_restore(store).unwrap_or_default();
     record.pending.insert(id);
     record.former_managers.remove(&id);
     let record = to_object(store, &record, ResourceId(id.0)).map_err(|error| error.to_string())?;

@@ -154,6 +154,11 @@ pub(crate) fn normalize_arch(arch: &str) -> &str {
     }
 }
 
+/// Whether the node fulfils all constraints.
+pub(crate) fn satisfies_constraints(node: &Node, constraints: &[String]) -> bool {
+    constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|it| it.matches(node)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,7 +11,9 @@ use skep_model::address::host_of;
 use skep_model::node::{Availability, NodeDescription, NodeSpec, Role};
 use skep_model::protocol::peer::Refusal;
 
-use crate::manager::io::{Command, CommandError, Reply};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::manager::{Manager, TooOld};
 use crate::store::Store;
 use crate::trust::TrustRecord;

@@ -8,7 +8,7 @@ use skep_base::encoding::wire::WireError;
 use skep_base::time::{Span, Time};
 use skep_model::security::unlock_key::{Autolock, RESOURCE_KIND, RESOURCE_NAME, UnlockKey};
 
-use crate::manager::io::Command;
+use crate::command::Command;
 use crate::store::Store;
 
 /// Retry delay after the files could not be re-encrypted.

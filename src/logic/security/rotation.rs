@@ -15,8 +15,8 @@ use skep_model::protocol::peer::CertificateId;
 use skep_model::security::cluster_trust::ClusterTrust;
 use skep_model::security::validity::clock_stepped;
 
+use crate::command::Command;
 use crate::dispatcher::Dispatcher;
-use crate::manager::io::Command;
 use crate::store::Store;
 use crate::trust::{STALE_RENEWAL_INTERVAL, TrustRecord};
 

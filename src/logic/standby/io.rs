@@ -4,7 +4,7 @@ use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::standby::{FailureKind, NodeAction, NodeRequest, Round, StandbyCommand, Summary};
 
-use crate::manager::io::CommandError;
+use crate::command::CommandError;
 use crate::volume_moves::io::Failure;
 
 /// Each `id` is that of a standby.

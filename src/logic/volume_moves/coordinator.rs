@@ -9,8 +9,10 @@ use skep_model::volume_move::Phase;
 
 use super::io::{Input, Output, Progress, Ticket};
 use super::phase::{PhaseState, RETRY_DELAY};
+use crate::command::Command;
+use crate::command::Reply;
 use crate::manager::Manager;
-use crate::manager::io::{Command, Reply, View};
+use crate::view::View;
 
 /// The most jobs that run at once, apart from those during which services are down. Others wait.
 const JOBS_MAX: usize = 4;

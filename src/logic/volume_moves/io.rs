@@ -4,7 +4,9 @@ use skep_base::id::NodeId;
 use skep_model::standby::FailureKind;
 use skep_model::volume_move::Phase;
 
-use crate::manager::io::{Command, CommandError, Reply};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 
 /// An event for the coordinator. Each `id` is that of a move.
 #[derive(Debug)]

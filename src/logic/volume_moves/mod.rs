@@ -33,8 +33,8 @@ use skep_model::verdict::Verdict;
 use skep_model::volume_move::{Phase, VolumeMove};
 
 pub(crate) use self::coordinator::Coordinator;
-use super::data::mounted_names;
-use super::manager::io::View;
+use crate::data::moves::{blocks_final_copy, lacks_volumes, mounted_volume};
+use crate::view::View;
 
 /// How long a task may take to stop and be cleaned up, in addition to its stop grace period.
 const STOP_MARGIN: Span = Span::from_secs(60);
@@ -177,22 +177,6 @@ fn precedes(other: &VolumeMove, current: &VolumeMove) -> bool {
     other.from == current.from && other.id < current.id && other.phase <= Phase::Stopping
 }
 
-/// Whether the task may still write to the source's copy. A disconnected worker restarts a task
-/// that has ended, until the worker has reported the task's addresses as free.
-#[must_use]
-pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
-    let state = task.status.state;
-    let may_run = !state.is_terminal() || task.may_start(state) || !task.addresses.is_empty();
-    let is_on_source = task.is_assigned() && task.node == Some(current.from);
-    is_on_source && may_run && mounted_volume(current, task).is_some()
-}
-
-/// The first of the move's volumes that the task mounts.
-#[must_use]
-pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String> {
-    mounted_names(task).find(|name| current.covers(name))
-}
-
 /// Whether the target's report has the published copies. An earlier report may list the files or
 /// the empty volume that they have replaced.
 fn reports_copies(view: &View, target: &Node, current: &VolumeMove) -> bool {
@@ -202,9 +186,4 @@ fn reports_copies(view: &View, target: &Node, current: &VolumeMove) -> bool {
         both.is_some_and(|(claimed, found)| claimed.check(Some(found.stamp), &[]).is_err())
     };
     !lacks_volumes(target, current) && !current.volumes.iter().any(is_other_copy)
-}
-
-/// Whether the node's report is complete and omits one of the move's volumes.
-pub(crate) fn lacks_volumes(node: &Node, current: &VolumeMove) -> bool {
-    current.volumes.iter().any(|name| node.lacks_volume(name))
 }

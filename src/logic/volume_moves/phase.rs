@@ -10,8 +10,9 @@ use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::io::{Action, Failure, Operation, Output, Progress, Ticket};
 use super::{Step, can_abort_source, next_step, required_images, retry_limit};
+use crate::command::Command;
 use crate::manager::Manager;
-use crate::manager::io::{Command, View};
+use crate::view::View;
 
 /// The delay before a job is repeated, and between checks of the nodes' states.
 pub(super) const RETRY_DELAY: Span = Span::from_secs(1);

@@ -16,8 +16,8 @@ use skep_model::task::Task;
 pub use self::warnings::{copy_choice_warning, start_first_warning, unclaimed_bind_warning};
 use super::data::locate::followed_claim;
 use super::data::{Catalog, local_data, named_mounts, sample_task, slots_for};
-use super::manager::io::View;
 use super::template::{self, Context};
+use crate::view::View;
 
 /// One node's copy of a named volume, or a claimed bind source.
 #[derive(Clone, Debug, PartialEq, Eq)]

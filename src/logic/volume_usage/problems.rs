@@ -6,8 +6,8 @@ use skep_base::id::NodeId;
 use skep_model::service::Service;
 
 use crate::data::{Catalog, copy_problem, local_data, named_mounts};
-use crate::manager::io::View;
-use crate::restore::hold_reason;
+use crate::restore_state::hold_reason;
+use crate::view::View;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
 #[must_use]

@@ -5,7 +5,7 @@
 use skep_base::id::NodeId;
 
 use super::{VolumeCopy, image_path, may_mount};
-use crate::manager::io::View;
+use crate::view::View;
 
 /// Checks that no container of `compose up` or `run`, even a stopped one, mounts the manager's copy.
 ///

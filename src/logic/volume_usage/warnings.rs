@@ -9,8 +9,8 @@ use skep_model::volume::Claim;
 
 use super::image_path;
 use crate::data::{NamedMount, exclusive_volume, named_mounts};
-use crate::manager::io::View;
-use crate::orchestrator::satisfies_constraints;
+use crate::scheduler::constraint::satisfies_constraints;
+use crate::view::View;
 
 /// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
 /// or have a volume.

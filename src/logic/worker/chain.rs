@@ -32,11 +32,10 @@ use skep_model::task::{Task, TaskState, TaskStatus};
 use super::Worker;
 use super::task_machine::{Desired, TaskMachine};
 use crate::data::named_mounts;
-use crate::manager::io::Adopted;
-use crate::orchestrator::{BACKOFF_MAX, is_early_exit};
-
-/// Terminated successors kept per chain for the report; the oldest are dropped.
-pub(crate) const CHAIN_MAX: usize = 5;
+use crate::restart_backoff::BACKOFF_MAX;
+use crate::restart_backoff::is_early_exit;
+use crate::worker_protocol::Adopted;
+use crate::worker_protocol::CHAIN_MAX;
 
 /// Exit times kept per chain for the policy's window. The attempts counted in a window are capped
 /// at this.

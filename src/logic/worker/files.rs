@@ -20,7 +20,7 @@ use skep_model::task::{Task, TaskState};
 
 use super::io::Output;
 use super::task_machine::TaskMachine;
-use crate::manager::io::Assignments;
+use crate::worker_protocol::Assignments;
 
 /// Keys in one request; the others follow in later ones.
 const REQUEST_KEYS_MAX: usize = 1_024;

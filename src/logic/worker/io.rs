@@ -24,8 +24,9 @@ use skep_model::volume_copy::{Claims, Mismatch};
 
 use super::health::HealthCheck;
 use super::interruptions::{LocalCommand, LocalStops};
-use crate::manager::io::{Assignments, Report};
 use crate::mesh::{self, InterfaceAddresses, MeshRecords};
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 /// An input to the worker.
 #[derive(Clone, Debug)]

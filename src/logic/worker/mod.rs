@@ -68,7 +68,6 @@ use skep_model::protocol::delivery::Contents;
 use skep_model::task::TaskState;
 
 use self::actions::PinnedAddresses;
-pub(crate) use self::chain::CHAIN_MAX;
 use self::chain::RestartChain;
 pub(crate) use self::containers::ContainerExit;
 pub use self::containers::{Container, Containers};
@@ -80,12 +79,12 @@ pub(crate) use self::interruptions::LocalStops;
 use self::io::{Config, Input, Output, RecoveredTask, RefusedPort};
 use self::restarts::RestartCounts;
 pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
-pub use self::routes::EPHEMERAL_PORTS;
 use self::routes::Routes;
 use self::session::Session;
 use self::task_machine::{ActionKind, Desired, HostState, TaskMachine};
-use crate::manager::io::{Assignments, Report};
 use crate::mesh::{MeshRecords, Update};
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 /// How long after startup the proxy keeps its existing table while waiting for the first
 /// assignments.

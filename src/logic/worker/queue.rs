@@ -7,7 +7,7 @@ use skep_model::event::Event;
 
 use super::Worker;
 use super::io::{self, RecoveredTask};
-use crate::manager::io::Assignments;
+use crate::worker_protocol::Assignments;
 
 /// The most inputs that wait for a recovery. The worker then continues without its result, and finds
 /// the containers when it prepares their tasks again.

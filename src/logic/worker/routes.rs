@@ -26,13 +26,11 @@ use super::chain::RestartChain;
 use super::io::{Config, Output, RefusedPort};
 use super::next_step::INTERFACE_TIMEOUT;
 use super::task_machine::{Desired, HostState, TaskMachine};
+use crate::allocator::EPHEMERAL_PORTS;
 use crate::mesh::{
     self, InterfaceAddresses, LocalTask, MeshRecord, MeshRecords, PublishedPort, Update,
 };
 use crate::template::Context;
-
-/// The range for dynamically assigned host-mode ports (the kernel's ephemeral range).
-pub const EPHEMERAL_PORTS: std::ops::RangeInclusive<u16> = 32_768..=60_999;
 
 /// A task is rejected after this many dynamically assigned port numbers were refused.
 pub(crate) const DYNAMIC_PORT_ATTEMPTS_MAX: u32 = 8;

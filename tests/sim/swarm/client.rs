@@ -4,8 +4,11 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Span;
-use skep_logic::manager::io::{Command, CommandError, Reply, View};
+use skep_logic::command::Command;
+use skep_logic::command::CommandError;
+use skep_logic::command::Reply;
 use skep_logic::store::ApplyResult;
+use skep_logic::view::View;
 
 use super::commands::Waiter;
 use super::reference::ReferenceState;

@@ -2,7 +2,7 @@
 
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Span;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::node::io::{CommandResult, Input};
 
 use super::joins::Caller;

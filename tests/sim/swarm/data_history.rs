@@ -24,8 +24,8 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::time::{Span, Time};
-use skep_logic::manager::io::Command;
-use skep_logic::restore::hold_reason;
+use skep_logic::command::Command;
+use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Store};
 use skep_model::volume::ClaimCommand;
 use skep_model::volume_copy::{Claims, Stamp};

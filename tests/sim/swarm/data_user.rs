@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use skep_logic::manager::io::Command;
-use skep_logic::restore::hold_reason;
+use skep_logic::command::Command;
+use skep_logic::restore_state::hold_reason;
 use skep_model::node::{Availability, NodeSpec};
 use skep_model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
 use skep_model::volume::ClaimCommand;

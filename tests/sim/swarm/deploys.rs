@@ -2,9 +2,9 @@
 //! one by one, as the CLI does.
 
 use skep_base::id::NodeId;
+use skep_logic::command::Command;
 use skep_logic::data::Catalog;
 use skep_logic::data::deploy::{Planner, Statuses};
-use skep_logic::manager::io::Command;
 use skep_logic::restore;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus};

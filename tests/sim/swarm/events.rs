@@ -2,6 +2,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time, Wall};
+use skep_logic::command::Command;
 use skep_logic::dispatcher::io as dio;
 use skep_logic::manager::io as mio;
 use skep_logic::node::Node;
@@ -382,7 +383,7 @@ impl World {
                 self.clients.iter().filter_map(|it| Some(&it.current.as_ref()?.command));
             self.reference.store.node(node).is_some_and(|it| it.spec.role == Role::Worker)
                 || pending.any(|it| match it {
-                    mio::Command::UpdateNode { id, spec, .. } => {
+                    Command::UpdateNode { id, spec, .. } => {
                         *id == node && spec.role == Role::Worker
                     }
                     _ => false,

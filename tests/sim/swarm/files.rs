@@ -3,9 +3,11 @@
 use skep_base::collections::BTreeSet;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
-use skep_logic::manager::io::{Assignments, Command, Payload};
+use skep_logic::command::Command;
+use skep_logic::command::Payload;
 use skep_logic::security::autolock::stored_key;
 use skep_logic::worker::io::Prepare;
+use skep_logic::worker_protocol::Assignments;
 use skep_model::payload::FileRef;
 use skep_model::protocol::delivery::Key;
 use skep_model::security::registry_auth;

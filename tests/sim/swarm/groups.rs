@@ -1,7 +1,7 @@
 //! Services that share a network with a fixed address, and a scheduled job.
 
 use skep_base::time::Wall;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::store::Store;
 use skep_model::network::NetworkSpec;
 use skep_model::service::sharing::Share;

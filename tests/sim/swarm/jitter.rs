@@ -7,7 +7,7 @@ use skep_base::id::RequestId;
 use skep_base::jitter::WINDOW;
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::node::io::CommandResult;
 use skep_logic::node::{COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 

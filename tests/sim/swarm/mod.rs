@@ -47,6 +47,9 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
+use skep_logic::command;
+use skep_logic::command::CommandError;
+use skep_logic::command::Reply;
 use skep_logic::manager::io as mio;
 use skep_logic::node::io::{CommandResult, Input};
 use skep_logic::restore::ReturningNode;
@@ -133,7 +136,7 @@ pub(super) enum MachineEvent {
     Worker(Box<wio::Input>),
     /// A health probe of the container with this pid finishes.
     Probe(TaskId, u32, wio::ProbeResult),
-    Command(RequestId, Box<mio::Command>, commands::Waiter),
+    Command(RequestId, Box<command::Command>, commands::Waiter),
     ForwardEnded(RequestId, Option<Box<CommandResult>>),
     /// Try to open a session.
     Connect,
@@ -170,7 +173,7 @@ pub(super) enum Event {
     /// The next message from this side of a connection arrives.
     Stream(u64, Side),
     Ping(u64),
-    Response(usize, RequestId, Box<Result<mio::Reply, mio::CommandError>>),
+    Response(usize, RequestId, Box<Result<Reply, CommandError>>),
     Client(usize, u64),
     Restart(usize),
     Fault(usize),
@@ -201,7 +204,7 @@ pub(crate) struct World {
     machines: Vec<Machine>,
     clients: Vec<Client>,
     /// The remaining commands of a deploy.
-    script: VecDeque<mio::Command>,
+    script: VecDeque<command::Command>,
     responses: ResponseHistory,
     /// The clients are in the phase of removing everything.
     removing: bool,

@@ -7,7 +7,7 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::node;
 use skep_logic::volume_moves::io::{Action, Failure, Input, Operation};
 use skep_model::standby::FailureKind;

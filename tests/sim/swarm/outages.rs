@@ -4,7 +4,7 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_model::service::Mode;
 
 use super::{Event, Scenario, World, workload};

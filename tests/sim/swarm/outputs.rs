@@ -5,6 +5,7 @@ use skep_logic::manager::io as mio;
 use skep_logic::node::io::{Input, Output, SecurityOutput, StorageJob};
 use skep_logic::worker::io::{self as wio, Action};
 use skep_logic::worker::queue;
+use skep_logic::worker_protocol::Assignments;
 use skep_logic::worker_session::LeaderMessage;
 use skep_raft::io::{Body, Entry, Message, Write};
 
@@ -207,7 +208,7 @@ impl World {
         &mut self,
         leader: usize,
         node: NodeId,
-        assignments: &mio::Assignments,
+        assignments: &Assignments,
     ) {
         if assignments.complete && !self.is_superseded(leader) {
             self.record_merged(node);

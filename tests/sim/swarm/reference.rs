@@ -6,7 +6,7 @@ use std::sync::Arc;
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep_logic::codec;
-use skep_logic::restore::hold_reason;
+use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
 use skep_logic::trust::TrustRecord;
 use skep_logic::volume_record::VolumeRecord;

@@ -2,7 +2,7 @@
 
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Wall};
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::store::Store;
 use skep_logic::trust::{StoredTrust, TrustRecord};
 use skep_model::security::cluster_trust::ClusterTrust;

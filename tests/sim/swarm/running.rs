@@ -4,7 +4,7 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Span, Time};
-use skep_logic::restore::hold_reason;
+use skep_logic::restore_state::hold_reason;
 use skep_model::service::{OnDisconnect, UpdateOrder};
 use skep_model::task::{Address, Task, TaskState};
 

@@ -6,6 +6,8 @@ use skep_logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
 use skep_logic::manager::io as mio;
 use skep_logic::node::io::Input;
 use skep_logic::worker::io as wio;
+use skep_logic::worker_protocol::Assignments;
+use skep_logic::worker_protocol::Report;
 use skep_logic::worker_session::{self as sio, LeaderMessage};
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::CloseReason;
@@ -202,7 +204,7 @@ impl World {
     }
 }
 
-fn format_assignments(assignments: &mio::Assignments) -> String {
+fn format_assignments(assignments: &Assignments) -> String {
     let tasks: Vec<String> =
         assignments.tasks.iter().map(|task| format!("{}:{:?}", task.id, task.desired)).collect();
     let fence = assignments.fence;
@@ -212,7 +214,7 @@ fn format_assignments(assignments: &mio::Assignments) -> String {
     )
 }
 
-pub(super) fn format_report(report: &mio::Report) -> String {
+pub(super) fn format_report(report: &Report) -> String {
     let statuses: Vec<String> =
         report.statuses.iter().map(|(id, status)| format!("{id}:{:?}", status.state)).collect();
     let adopted: Vec<String> = report

@@ -1,7 +1,7 @@
 //! Performs a node's storage jobs on a model of a manager's log and encrypted files. A user unlocks
 //! a restarted manager immediately.
 
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_logic::node::io::{Input, StorageJob, StorageResult};
 use skep_logic::security::autolock;
 use skep_model::security::unlock_key::UnlockKey;

@@ -4,7 +4,7 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::{ClaimCommand, is_bind};

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 use skep_daemon::engine::Engine;
 use skep_daemon::executor::inspect::ContainerDetails;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::worker::Containers;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::task::Task;

@@ -8,7 +8,7 @@ use skep_base::time::Wall;
 use skep_daemon::engine::Engine;
 use skep_daemon::executor::inspect::ContainerDetails;
 use skep_daemon::rpc::ContainerQuery;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::worker::Containers;
 use skep_model::compose_labels::parse_ports;
 use skep_model::engine::container::{ContainerSummary, SummaryPort};

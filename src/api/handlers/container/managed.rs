@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use skep_base::id::NodeId;
 use skep_base::time::Span;
-use skep_logic::manager::io::{Command, View};
-use skep_logic::restore::hold_reason;
+use skep_logic::command::Command;
+use skep_logic::restore_state::hold_reason;
+use skep_logic::view::View;
 use skep_model::container::{LEVEL, ReplicaCommand};
 use skep_model::error_code::ErrorCode;
 use skep_model::kind::StartMode;

@@ -17,7 +17,7 @@ use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;
 use skep_logic::data::sample_task;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 pub(super) use skep_logic::worker::Container;
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::ExecFailure;

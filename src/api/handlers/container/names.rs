@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use skep_base::id::TaskId;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::label;
 use skep_model::task::{Task, TaskState};
 

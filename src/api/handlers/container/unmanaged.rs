@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_logic::worker::LocalCommand;
 use skep_model::container::ContainerStanding;
 use skep_model::task::Task;

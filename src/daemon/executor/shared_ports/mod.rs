@@ -18,7 +18,7 @@ use std::net::IpAddr;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_host::net::listeners::ListeningSocket;
-use skep_logic::worker::EPHEMERAL_PORTS;
+use skep_logic::allocator::EPHEMERAL_PORTS;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::protocol::control::{PortError, PortFault, RouteStats};
 use skep_model::protocol::route::{ListenKey, Listener, RouteTable};

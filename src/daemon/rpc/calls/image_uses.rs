@@ -7,8 +7,9 @@ use std::time::Duration;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::{AuthorizedCall, ConnectionError};
+use skep_logic::command::Command;
+use skep_logic::command::Reply;
 use skep_logic::image_gc::cluster;
-use skep_logic::manager::io::{Command, Reply};
 use skep_model::image::collection::{ImageNames, ImageUses};
 use skep_model::protocol::peer::{Call, Message, Refusal};
 

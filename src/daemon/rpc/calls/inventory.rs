@@ -11,7 +11,7 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::{AuthorizedCall, ConnectionError, with_timeout};
 use skep_logic::images::Survey;
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::image::inventory::Inventory;
 use skep_model::image::reference::Reference;
 use skep_model::node::NodeState;

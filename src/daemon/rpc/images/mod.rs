@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use skep_logic::manager::io::{Command, Reply, View};
+use skep_logic::command::Command;
+use skep_logic::command::Reply;
 use skep_logic::node::COMMAND_TIMEOUT_SECS;
+use skep_logic::view::View;
 use smol::lock::Semaphore;
 
 use super::calls::{BLOBS_SERVED_MAX, IMAGE_REQUESTS_MAX, Offers};

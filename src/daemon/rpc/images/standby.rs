@@ -14,7 +14,7 @@ use skep_base::sync::Mutex;
 use skep_base::time::{Span, Time};
 use skep_host::peers::with_timeout;
 use skep_logic::images::standby::{self, Need, Plan};
-use skep_logic::manager::io::View;
+use skep_logic::view::View;
 use skep_model::protocol::peer::ImageCommand;
 use smol::future::or;
 

@@ -16,9 +16,9 @@ use super::{
     AddressError, AddressPicker, DYNAMIC_PORTS, INGRESS, PortError, addresses, network_for, ports,
     vips,
 };
+use crate::allocator::EPHEMERAL_PORTS;
 use crate::fixture;
 use crate::store::Store;
-use crate::worker::EPHEMERAL_PORTS;
 
 fn write(store: &mut Store, change: Change) {
     let request = crate::store::INTERNAL_REQUEST;

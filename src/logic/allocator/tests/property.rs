@@ -17,9 +17,10 @@ use skep_model::task::{Address, Task, TaskState};
 
 use crate::allocator::INGRESS;
 use crate::fixture;
-use crate::orchestrator::{ServiceState, Transaction, reconcile, remove_all, status};
+use crate::orchestrator::{ServiceState, Transaction, reconcile, remove_all};
 use crate::scheduler::NodeTable;
 use crate::store::{INTERNAL_REQUEST, Lease, Store};
+use crate::task_status::status;
 
 const NETWORKS: u128 = 4;
 

@@ -21,7 +21,7 @@ use super::configuration::Delivery;
 use super::find::Found;
 use super::place::Placement;
 use super::service::{Planned, Source};
-use crate::restore::hold_reason;
+use crate::restore_state::hold_reason;
 
 impl Planner<'_> {
     /// The host paths that each service claims, sorted.

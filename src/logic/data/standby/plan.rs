@@ -13,7 +13,7 @@ use skep_model::volume::{Claim, argument, describe};
 
 use super::lease::{failover_obstacle, required_lease};
 use crate::data::{Catalog, Group, local_data, mounted_names, named_mounts};
-use crate::restore;
+use crate::restore_state::latest_restore;
 use crate::store::Store;
 
 /// The problem of a standby after the claims were released to its own node.
@@ -88,15 +88,7 @@ impl Plan {
         let held = tasks_on_data(store, holder, record).filter(|it| may_run(it));
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
-        let damage = damage.map(|it| {
-            let promote =
-                format!("'skep volume promote {}' uses the standby", argument(&record.name));
-            if it.contains("'skep volume promote") {
-                it
-            } else {
-                format!("{it}. {promote}, {}", removal(record))
-            }
-        });
+        let damage = damage.map(|problem| recommend_standby(problem, record));
         let is_uncopied = |name: &&String| {
             catalog.record(name).is_claimed_on(holder)
                 && !record.copied.data.iter().any(|it| contains(it, name))
@@ -125,7 +117,8 @@ impl Plan {
             dead_after: held.fold(LEASE + LEASE_MARGIN, Span::max),
             leases: new_leases(store, record, &services),
             unpinned: service_with(&others, &is_unpinned),
-            has_unknown_leases: restore::read(store).is_some_and(|it| it.pending.contains(&holder)),
+            has_unknown_leases: latest_restore(store)
+                .is_some_and(|it| it.pending.contains(&holder)),
             failover_obstacle: failover_obstacle(
                 &mut store.nodes().map(AsRef::as_ref),
                 Some(holder),
@@ -184,6 +177,15 @@ impl Plan {
              one replica, or a read-only mount"
         ))
     }
+}
+
+/// Adds the commands that use or remove the standby, unless the problem already recommends it.
+fn recommend_standby(problem: String, record: &Standby) -> String {
+    if problem.contains("'skep volume promote") {
+        return problem;
+    }
+    let promote = format!("'skep volume promote {}' uses the standby", argument(&record.name));
+    format!("{problem}. {promote}, {}", removal(record))
 }
 
 /// The next value of [`Copied::images`].

@@ -9,14 +9,14 @@ use skep_model::standby::Standby;
 use skep_model::volume_move::EPOCH_SHIFT;
 
 use crate::data::Catalog;
-use crate::restore;
+use crate::restore_state::latest_restore;
 
 /// Whether the old holder still has the current data. The caller checks that it is connected.
 pub(crate) fn is_possible(catalog: &Catalog<'_>, record: &Standby) -> bool {
     let (store, holder) = (catalog.store, record.copied.holder);
     // A store that has gone back may have lost the end of the switchover, and later writes with it.
     let is_recovered = store.cluster().is_some_and(|it| it.epoch != record.step >> EPOCH_SHIFT)
-        || restore::read(store).is_some_and(|it| it.index >= record.step % (1 << EPOCH_SHIFT));
+        || latest_restore(store).is_some_and(|it| it.index >= record.step % (1 << EPOCH_SHIFT));
     let is_intact = |name: &String| {
         let claimed = catalog.record(name).copies.get(&holder).copied();
         let found = catalog.reported(holder, name).map(|it| it.stamp);

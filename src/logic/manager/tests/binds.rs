@@ -10,9 +10,9 @@ use skep_model::volume_move::Phase;
 
 use super::local_data::{copy, with_bind};
 use super::volume_moves::Swarm;
+use crate::command::Command;
 use crate::data::Catalog;
 use crate::data::standby::plan::Plan;
-use crate::manager::io::Command;
 use crate::restore::takeover::{self, Presence};
 
 impl Swarm {

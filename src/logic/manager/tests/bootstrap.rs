@@ -10,9 +10,13 @@ use skep_model::object::Object;
 use skep_model::task::TaskState;
 use skep_raft::io::{Body, Entry, Message, Payload, Recovered, Timing, Write};
 
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::manager::Manager;
-use crate::manager::io::{Command, CommandError, Config, Input, Output, Reply, Report};
-use crate::orchestrator::status;
+use crate::manager::io::{Config, Input, Output};
+use crate::task_status::status;
+use crate::worker_protocol::Report;
 use crate::{codec, fixture};
 
 pub(super) const LOCAL_ID: u128 = 7;

@@ -8,9 +8,11 @@ use skep_model::service::{Mode, PublishMode, RestartCondition};
 use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::volume_moves::Swarm;
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::{Command, Input, Report};
-use crate::orchestrator::status;
+use crate::manager::io::Input;
+use crate::task_status::status;
+use crate::worker_protocol::Report;
 
 impl Swarm {
     fn with_project(level: u32, mode: Mode, condition: RestartCondition) -> Self {

@@ -14,14 +14,18 @@ use skep_model::task::{Task, TaskState, TaskStatus};
 use skep_raft::io::{Recovered, Ticket, Write};
 
 use super::bootstrap as bootstrap_tests;
+use crate::command::Command;
 use crate::fixture;
 use crate::manager::Manager;
-use crate::manager::io::{Adopted, Command, Input, Output, Report};
+use crate::manager::io::{Input, Output};
 use crate::manager::maintenance::ABANDONED_JOIN_TIMEOUT;
 use crate::manager::write::STATE_BYTES_MAX;
 use crate::mesh::RecordKey;
-use crate::orchestrator::{ORPHAN_AFTER, status};
+use crate::orchestrator::ORPHAN_AFTER;
 use crate::restore::FenceRecord;
+use crate::task_status::status;
+use crate::worker_protocol::Adopted;
+use crate::worker_protocol::Report;
 
 const WORKER: NodeId = NodeId::new(8);
 

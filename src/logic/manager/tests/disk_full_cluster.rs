@@ -8,8 +8,11 @@ use skep_base::time::{Now, Span, Time, Wall};
 use skep_raft::io::{Entry, Recovered};
 
 use super::bootstrap::{config, three_manager_log};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::fixture;
-use crate::manager::io::{Command, CommandError, Input, Output, Reply};
+use crate::manager::io::{Input, Output};
 use crate::manager::{Config, Manager};
 
 /// The managers and their queued inputs.

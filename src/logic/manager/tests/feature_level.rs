@@ -12,11 +12,13 @@ use skep_raft::io::{Body, Message, Payload, Recovered};
 
 use super::bootstrap::{Harness, LOCAL_ID, config};
 use crate::codec;
+use crate::command::Command;
 use crate::fixture;
 use crate::manager::feature_level::RAISE_AFTER;
-use crate::manager::io::{Command, Config, Input, Output, Report};
+use crate::manager::io::{Config, Input, Output};
 use crate::manager::recover::RecoverError;
 use crate::manager::{Manager, TooOld};
+use crate::worker_protocol::Report;
 
 const WORKER: NodeId = NodeId::new(10);
 
@@ -332,7 +334,7 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
     let mut harness = Harness::raised();
     harness.add_worker(2);
     let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
-    let payload = crate::manager::io::Payload {
+    let payload = crate::command::Payload {
         name,
         labels,
         data,

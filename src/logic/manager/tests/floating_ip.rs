@@ -10,8 +10,8 @@ use skep_model::network::Subnet;
 use skep_model::protocol::peer::Message;
 use skep_model::protocol::route::{FloatingIpRoute, OverlayRoute};
 
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::Command;
 use crate::manager::wire::{self, ForwardedCommand};
 use crate::mesh::{FloatingIpRecord, MeshRecord, NodeAccess, RecordKey, Update};
 

@@ -14,8 +14,10 @@ use skep_model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
 use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::volume_moves::Swarm;
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::{Command, Input, Report};
+use crate::manager::io::Input;
+use crate::worker_protocol::Report;
 
 pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };

@@ -57,9 +57,11 @@ use skep_model::task::{Task, TaskState, TaskStatus};
 use skep_raft::io::{Entry, Recovered, Ticket, Timing, Write};
 
 use super::Manager;
-use super::io::{Command, Config, Input, Output, Report};
+use super::io::{Config, Input, Output};
+use crate::command::Command;
 use crate::fixture;
-use crate::orchestrator::status;
+use crate::task_status::status;
+use crate::worker_protocol::Report;
 
 const NODE: NodeId = NodeId::new(7);
 

@@ -8,7 +8,10 @@ use skep_model::volume_move::{LEVEL, MoveCommand, Phase};
 
 use self::Event::{Change, Copied, Done, Lost, Refused, Wait};
 use super::volume_moves::Swarm;
-use crate::manager::io::{self as manager, Command, CommandError, Reply};
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
+use crate::manager::io as manager;
 use crate::volume_moves::Coordinator;
 use crate::volume_moves::io::{Action, Failure, Input, Output, Ticket};
 

@@ -10,10 +10,13 @@ use skep_model::task::{Address, TaskState};
 use skep_raft::io::Recovered;
 
 use super::bootstrap::config;
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Reply;
 use crate::fixture;
 use crate::manager::Manager;
 use crate::manager::dispatch::Dispatch;
-use crate::manager::io::{Command, CommandError, Input, Output, Reply};
+use crate::manager::io::{Input, Output};
 use crate::manager::report::Reports;
 
 const NOW: Now = Now { mono: Time(0), wall: Wall(1) };

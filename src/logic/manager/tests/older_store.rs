@@ -12,8 +12,10 @@ use skep_raft::io::Entry;
 use super::local_data::copy;
 use super::volume_moves::Swarm;
 use super::{Harness, manager_at_level};
-use crate::manager::io::{Command, Input};
-use crate::restore::{self, LocalState, ReturningNode};
+use crate::command::Command;
+use crate::manager::io::Input;
+use crate::restore::{LocalState, ReturningNode};
+use crate::restore_state::hold_reason;
 
 impl Harness {
     fn image(&self) -> (Vec<Entry>, HardState) {
@@ -42,7 +44,7 @@ impl Harness {
 
     fn hold(&self) -> Option<String> {
         let service = self.manager.store().services().next().unwrap();
-        restore::hold_reason(service).map(|it| it.to_string())
+        hold_reason(service).map(|it| it.to_string())
     }
 }
 

@@ -3,8 +3,8 @@
 use skep_model::project_record::{ProjectRecord, RECORDS_MAX, RESOURCE_KIND};
 
 use super::Harness;
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::Command;
 
 impl Harness {
     fn create_in_project(&mut self, project: &str, image: &str, is_run: bool) {

@@ -13,7 +13,7 @@ use skep_model::volume_copy::Stamp;
 
 use super::local_data::copy;
 use super::volume_moves::Swarm;
-use crate::manager::io::Command;
+use crate::command::Command;
 use crate::standby::Coordinator;
 use crate::standby::io::{Action, Input, Output};
 use crate::volume_moves::io::Failure;

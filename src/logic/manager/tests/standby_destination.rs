@@ -9,8 +9,8 @@ use skep_model::volume_copy::Stamp;
 
 use super::local_data::copy;
 use super::volume_moves::Swarm;
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::Command;
 use crate::manager::wire::{self, ForwardedCommand};
 use crate::standby::Coordinator;
 use crate::standby::io::Action;

@@ -12,7 +12,8 @@ use skep_model::task::TaskState;
 use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
-use crate::manager::io::{Command, Input};
+use crate::command::Command;
+use crate::manager::io::Input;
 use crate::standby::Coordinator;
 
 impl Swarm {

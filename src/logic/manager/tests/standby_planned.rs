@@ -9,7 +9,7 @@ use skep_model::volume_copy::Stamp;
 
 use super::local_data::copy;
 use super::volume_moves::Swarm;
-use crate::manager::io::Command;
+use crate::command::Command;
 use crate::restore::takeover;
 use crate::standby::Coordinator;
 use crate::standby::io::{Action, Input, Output};

@@ -4,7 +4,7 @@ use skep_base::encoding::FEATURE_LEVEL;
 use skep_model::task::{Task, TaskState};
 
 use super::Harness;
-use crate::manager::io::Command;
+use crate::command::Command;
 
 impl Harness {
     pub(super) fn at_newest_level() -> Self {

@@ -10,9 +10,9 @@ use skep_model::volume_copy::{ClaimedCopy, Mismatch, Stamp};
 use super::local_data::copy;
 use super::manager_at_level;
 use super::volume_moves::Swarm;
+use crate::command::Command;
 use crate::data::standby::lease::failover_obstacle;
 use crate::fixture;
-use crate::manager::io::Command;
 use crate::restore::takeover::{Presence, plan};
 
 const MANAGER: u128 = 7;

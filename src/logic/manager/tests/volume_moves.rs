@@ -16,10 +16,12 @@ use skep_model::volume_copy::Mismatch;
 use skep_model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
 
 use super::Harness;
+use crate::command::Command;
 use crate::fixture;
-use crate::manager::io::{Command, Input, Report};
-use crate::orchestrator::status;
+use crate::manager::io::Input;
+use crate::task_status::status;
 use crate::volume_moves::{Step, next_step, successors};
+use crate::worker_protocol::Report;
 
 pub(super) struct Swarm(pub Harness);
 

@@ -36,12 +36,17 @@ use skep_model::volume_copy::{ClaimedCopy, Stamp};
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use crate::codec;
+use crate::command::Command;
+use crate::command::CommandError;
+use crate::command::Payload;
 use crate::fixture;
-use crate::manager::io::{Adopted, Assignments, Command, CommandError, Payload, Report};
 use crate::manager::wire;
 use crate::manager::wire::{CommandResponse, ForwardedCommand};
 use crate::restore::LocalState;
 use crate::volume_record::VolumeRecord;
+use crate::worker_protocol::Adopted;
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 /// The text of a golden file: one line of name and hex digits for each message.
 struct Golden {

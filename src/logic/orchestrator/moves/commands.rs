@@ -10,11 +10,12 @@ use skep_model::volume_move::{
 };
 
 use super::plan;
+use crate::command::CommandError;
+use crate::data::moves::blocks_final_copy;
+use crate::data::moves::lacks_volumes;
 use crate::data::{Catalog, Group};
-use crate::manager::io::CommandError;
 use crate::orchestrator::standby;
 use crate::orchestrator::transaction::Transaction;
-use crate::volume_moves::{blocks_final_copy, lacks_volumes};
 
 /// Validates a command, and writes its changes to the transaction.
 ///

@@ -15,7 +15,7 @@ pub(crate) use self::commands::{check_start, execute};
 use super::standby;
 use super::transaction::Transaction;
 use crate::data::mounted_names;
-use crate::volume_moves::mounted_volume;
+use crate::data::moves::mounted_volume;
 
 /// Stops the service's tasks on the source of a move, or for a standby, and creates their
 /// successors. These do not depend on the restart policy, because the tasks have not failed.

@@ -11,13 +11,13 @@ use skep_model::standby::{
 use skep_model::volume::describe;
 use skep_model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
 
+use crate::command::CommandError;
 use crate::data::Group;
 use crate::data::standby::candidates;
 use crate::data::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
 use crate::data::standby::rollback;
-use crate::manager::io::CommandError;
 use crate::orchestrator::transaction::Transaction;
-use crate::restore::hold_reason;
+use crate::restore_state::hold_reason;
 
 /// Validates a command, and writes its changes to the transaction.
 ///

@@ -50,11 +50,12 @@ use skep_model::task::{LEASE, Task, TaskState};
 use self::args::{apply_options, parse_seconds, parse_state};
 use super::{
     RestartChain, ServiceState, Transaction, adopt, final_status, job_status, move_task,
-    orphan_all, reconcile, remove_all, status,
+    orphan_all, reconcile, remove_all,
 };
 use crate::fixture;
 use crate::scheduler::NodeTable;
 use crate::store::{INTERNAL_REQUEST, Store};
+use crate::task_status::status;
 
 const SERVICE: ServiceId = ServiceId::new(1);
 

@@ -14,9 +14,10 @@ use skep_model::service::{Mode, Mount, NetworkAttachment, Service};
 use skep_model::task::{Task, TaskState};
 
 use crate::fixture;
-use crate::orchestrator::{RestartChain, ServiceState, Transaction, adopt, reconcile, status};
+use crate::orchestrator::{RestartChain, ServiceState, Transaction, adopt, reconcile};
 use crate::scheduler::NodeTable;
 use crate::store::{INTERNAL_REQUEST, Store};
+use crate::task_status::status;
 
 const SERVICE: ServiceId = ServiceId::new(1);
 

@@ -15,8 +15,9 @@ use skep_model::volume_move::{Phase, VolumeMove};
 
 use super::{add_claim, claimable_data, identity};
 use crate::data::named_mounts;
-use crate::orchestrator::transaction::{Transaction, satisfies_constraints};
+use crate::orchestrator::transaction::Transaction;
 use crate::orchestrator::{moves, standby};
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::volume_record::VolumeRecord;
 
 /// The longest claimed path in bytes, as in Linux. A longer one is refused.

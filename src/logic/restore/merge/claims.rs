@@ -21,8 +21,8 @@ use skep_model::volume::{self, Claim, is_bind};
 use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
 
 use super::{Merge, claimed_data};
-use crate::orchestrator::satisfies_constraints;
 use crate::restore::volume_object;
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::volume_record::VolumeRecord;
 
 impl Merge {

@@ -48,14 +48,15 @@ use skep_model::status::Hold;
 use skep_model::task::{Address, Task, TaskState};
 use skep_model::volume::Claim;
 
-use super::{
-    FenceRecord, LocalState, REPORTED_VERSION, ReturningNode, apply, hold_reason, is_reconstructed,
-};
+use super::{FenceRecord, LocalState, REPORTED_VERSION, ReturningNode, apply, is_reconstructed};
 use crate::allocator::displaced;
 use crate::data::{NamedMount, local_data, named_mounts};
 use crate::mesh::MeshRecord;
-use crate::orchestrator::{satisfies_constraints, status};
+use crate::restore_state::{hold_reason, latest_restore};
+use crate::scheduler::constraint::satisfies_constraints;
 use crate::store::{Lease, Store};
+use crate::task_status::status;
+use crate::task_status::truncate_status;
 
 /// Maximum number of stopped tasks that the record lists. Further ones are only logged.
 const STOPPED_MAX: usize = 64;
@@ -73,7 +74,7 @@ pub(crate) fn merge(
     level: u32,
     now: Wall,
 ) -> Vec<Object> {
-    let record = super::read(store).filter(|_| super::needs_merge(store, node.id));
+    let record = latest_restore(store).filter(|_| super::needs_merge(store, node.id));
     let removed = removed_nodes(store);
     let Some(record) = record.filter(|_| !removed.contains(&node.id)) else { return Vec::new() };
     // A leader notices an older store only when a node returns, and then writes a settled record.
@@ -345,7 +346,7 @@ impl Merge {
         // The start time comes from another clock, and the task gets a new creation time.
         let mut task =
             Task { spec_version: REPORTED_VERSION, not_before: None, ..reported.clone() };
-        task.status = crate::manager::truncate_status(task.status);
+        task.status = truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
         if let Some(stopped) =
             self.store.task(task.id).filter(|it| it.desired >= TaskState::Shutdown)

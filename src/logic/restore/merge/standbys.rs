@@ -19,7 +19,8 @@ use skep_model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
 use super::Merge;
 use super::claims::stamp_on;
 use crate::data::mounted_names;
-use crate::restore::{hold_reason, resource_object};
+use crate::restore::resource_object;
+use crate::restore_state::hold_reason;
 
 impl Merge {
     pub(super) fn add_standbys(&mut self, node: NodeId, copies: &[ReportedCopy]) {

@@ -67,7 +67,8 @@ fn the_status_lists_a_service_whose_data_was_on_a_removed_node() {
 
 /// Records that the leader has only now noticed that the store went back to `index`.
 fn detect_older_store(store: &mut Store, index: u64) {
-    let record = RestoreRecord { index: store.index() + 1, settled: true, ..read(store).unwrap() };
+    let record =
+        RestoreRecord { index: store.index() + 1, settled: true, ..latest_restore(store).unwrap() };
     let absent = [(NodeId::new(3), Fence { index, ..<_>::default() })].into();
     let fences = FenceRecord { absent, ..<_>::default() }.to_object(store, ResourceId::new(50));
     let record = to_object(store, &record, ResourceId::new(51));

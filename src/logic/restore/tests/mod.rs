@@ -4,6 +4,7 @@ mod data;
 mod moved_copies;
 
 use skep_base::id::{NetworkId, SecretId, ServiceId, TaskId};
+use skep_model::status::Hold;
 use skep_model::status::Wait;
 use skep_model::task::{Address, TaskState};
 use skep_model::volume::{self, NodeVolume};
@@ -12,6 +13,7 @@ use skep_model::volume_move::{self, Phase, VolumeMove};
 
 use super::*;
 use crate::fixture;
+use crate::restore_state::{hold_reason, latest_restore};
 use crate::volume_record::VolumeRecord;
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
@@ -658,6 +660,6 @@ fn an_idle_job_that_the_backup_lacks_is_reported() {
     let run =
         Task { service_name: skep_model::name::Name::new("new").unwrap(), ..last_run(2, "new") };
     reconnect(&mut store, 2, vec![run.clone(), Task { id: TaskId::new(12), ..run }]);
-    let stopped = read(&store).unwrap().stopped;
+    let stopped = latest_restore(&store).unwrap().stopped;
     assert!(matches!(&stopped[..], [text] if text.contains("deploy it again")), "{stopped:?}");
 }

@@ -18,8 +18,8 @@ use super::destination::{self, Destination};
 use super::health::{Health, RECHECK_INTERVAL};
 use super::io::{Action, Operation, Output, Status};
 use super::rounds::Rounds;
+use crate::command::CommandError;
 use crate::data::standby::plan::{Plan, node_name};
-use crate::manager::io::CommandError;
 use crate::volume_moves::io::Failure;
 
 /// The delay before a failed job or a refused command is repeated.

@@ -11,9 +11,9 @@ use skep_model::volume_copy::{ClaimedCopy, Claims};
 
 use super::{config, fence};
 use crate::fixture;
-use crate::manager::io::Assignments;
 use crate::worker::Worker;
 use crate::worker::io::{Action, Exit, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
+use crate::worker_protocol::Assignments;
 
 const NOW: Now = Now { mono: Time(1), wall: Wall(1) };
 

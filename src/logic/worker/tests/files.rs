@@ -9,11 +9,11 @@ use skep_model::task::{Task, TaskState};
 
 use super::{config, fence};
 use crate::fixture;
-use crate::manager::io::Assignments;
 use crate::worker::Worker;
 use crate::worker::io::{Action, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
 use crate::worker::session::LOCAL_RESTART_DELAY;
 use crate::worker::session::STARTUP_HOLD;
+use crate::worker_protocol::Assignments;
 
 struct Node {
     worker: Worker,

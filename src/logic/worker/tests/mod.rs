@@ -56,8 +56,10 @@ use super::io::{
 };
 use super::{HealthCheck, Worker};
 use crate::fixture;
-use crate::manager::io::{Adopted, Assignments, Report};
 use crate::mesh::{MeshRecord, PublishedPort, RecordKey, Update};
+use crate::worker_protocol::Adopted;
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 const NETWORK: NetworkId = NetworkId::new(1);
 
@@ -543,7 +545,7 @@ fn refused_dynamic_port_is_retried_with_new_numbers_up_to_the_limit() {
     let first =
         |harness: &Harness| harness.table.listeners().next().map(|listener| listener.key.port);
     while let Some(port) = first(&harness) {
-        assert!(super::EPHEMERAL_PORTS.contains(&port));
+        assert!(crate::allocator::EPHEMERAL_PORTS.contains(&port));
         assert!(numbers.insert(port), "{port} was refused before");
         harness.run(&format!("applied {} {port} is taken", harness.generation));
     }

@@ -15,10 +15,12 @@ use skep_model::task::{LEASE, LEASE_GRACE_MAX, Task, TaskState};
 use super::fake_host::{Container, TaskDir};
 use super::{config, fence, network, task};
 use crate::fixture;
-use crate::manager::io::{Adopted, Assignments, Report};
 use crate::worker::Worker;
 use crate::worker::io::{Action, Input, Output, PersistedTask, Prepare, RefusedPort};
 use crate::worker::session::LOCAL_RESTART_DELAY;
+use crate::worker_protocol::Adopted;
+use crate::worker_protocol::Assignments;
+use crate::worker_protocol::Report;
 
 /// A random event. A task number refers to the newest member of its chain.
 #[derive(Clone, Debug)]
@@ -270,7 +272,7 @@ impl World {
         for chain in report.adopted {
             let ended = chain.ended.iter().all(|(_, status)| status.state.is_terminal());
             assert!(ended && chain.task.adopted_from == Some(chain.base), "{chain:#?}");
-            assert!(chain.ended.len() <= crate::worker::CHAIN_MAX, "{chain:#?}");
+            assert!(chain.ended.len() <= crate::worker_protocol::CHAIN_MAX, "{chain:#?}");
             self.chains.insert(chain.base, chain);
         }
     }

@@ -3,7 +3,7 @@
 //! cannot know may leave two nodes writing, and then only until they meet.
 
 use skep_base::time::Span;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_model::service::Mode;
 use skep_model::standby::{Goal, Settings, Standby, StandbyCommand};
 

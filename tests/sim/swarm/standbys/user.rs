@@ -2,7 +2,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::Span;
-use skep_logic::manager::io::Command;
+use skep_logic::command::Command;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec};
 use skep_model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
 use skep_model::volume_move::MoveCommand;

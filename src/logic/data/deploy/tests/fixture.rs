@@ -24,7 +24,7 @@ use skep_model::volume_copy::Stamp;
 use crate::data::deploy::{Planner, Statuses};
 use crate::data::{Catalog, sample_task};
 use crate::fixture;
-use crate::manager::io::View;
+use crate::view::View;
 
 /// The last two were removed, and `old-n3` had the name `n3`.
 const NODES: [&str; 5] = ["here", "n2", "n3", "gone", "old-n3"];
