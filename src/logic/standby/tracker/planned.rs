@@ -33,7 +33,8 @@ impl Tracker {
             return Vec::new();
         }
         if let Some(error) = absence(node, cx) {
-            (self.waiting, self.stalled_since) = (Some(error.clone()), None);
+            self.waiting = Some(error.clone());
+            self.stalled_since = None;
             if store.node(node).is_none() {
                 self.abort_reversal(error, cx);
             }
@@ -47,14 +48,16 @@ impl Tracker {
             if !cx.is_due(self.rounds.due) {
                 return Vec::new();
             }
-            (self.waiting, self.stalled_since) = (None, None);
+            self.waiting = None;
+            self.stalled_since = None;
             return vec![Action::CopyHistory, reuse];
         }
         // The history may have arrived, and the user may need a copy to promote.
         if self.stalled_since.is_some_and(|since| !cx.is_due(since + OUTAGE_MAX)) {
             return Vec::new();
         }
-        (self.waiting, self.stalled_since) = (None, Some(cx.now.mono));
+        self.waiting = None;
+        self.stalled_since = Some(cx.now.mono);
         vec![reuse]
     }
 
@@ -93,7 +96,7 @@ impl Tracker {
             && self.record.phase == Phase::Copying
         {
             // After an interrupted round, the next one would read all files.
-            if self.is_running && matches!(self.job[0].action, Action::Round(_)) {
+            if self.is_round_running() {
                 self.job.retain(|it| !matches!(it.action, Action::Prefetch(_)));
             } else {
                 self.cancel(cx.out);
