@@ -50,7 +50,6 @@ use skep_base::time::{Span, Time};
 use skep_logic::command;
 use skep_logic::command::CommandError;
 use skep_logic::command::Reply;
-use skep_logic::manager::io as mio;
 use skep_logic::node::io::{CommandResult, Input};
 use skep_logic::restore::ReturningNode;
 use skep_logic::volume_moves;

@@ -3,7 +3,6 @@
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_logic::dispatcher::io::{self as dio, SessionId, SessionRequest};
-use skep_logic::manager::io as mio;
 use skep_logic::node::io::Input;
 use skep_logic::worker::io as wio;
 use skep_logic::worker_protocol::Assignments;
