@@ -1,26 +1,29 @@
 //! Maps internal errors to Docker's HTTP status codes and messages.
 
+use std::fmt::Display;
+
 use skep_daemon::error::RequestError;
 use skep_daemon::executor::logs::LogsError;
 use skep_logic::command::CommandError;
 use skep_model::error_code::ErrorCode;
 use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::problem::Problem;
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[error("{problem}")]
 pub struct ApiError {
     /// HTTP status.
     pub status: u16,
     pub code: ErrorCode,
-    /// Message for the user. Matches Docker's where Docker has one.
-    pub message: String,
+    /// Its text matches Docker's where Docker has one.
+    pub problem: Problem,
 }
 
 impl ApiError {
     #[must_use]
-    pub(crate) fn new(status: u16, message: impl Into<String>) -> Self {
-        Self { status, code: ErrorCode::Other, message: message.into() }
+    pub(crate) fn new(status: u16, problem: impl Into<Problem>) -> Self {
+        Self { status, code: ErrorCode::Other, problem: problem.into() }
     }
 
     #[must_use]
@@ -28,16 +31,22 @@ impl ApiError {
         Self { code, ..self }
     }
 
+    /// Records a service, a volume or a host path that the message mentions.
+    #[must_use]
+    pub(crate) fn about(self, name: impl Display) -> Self {
+        Self { problem: self.problem.about(name), ..self }
+    }
+
     /// 400: the request is invalid.
     #[must_use]
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        Self::new(400, message)
+    pub(crate) fn invalid(problem: impl Into<Problem>) -> Self {
+        Self::new(400, problem)
     }
 
     /// 404: the object does not exist.
     #[must_use]
-    pub(crate) fn not_found(message: impl Into<String>) -> Self {
-        Self::new(404, message)
+    pub(crate) fn not_found(problem: impl Into<Problem>) -> Self {
+        Self::new(404, problem)
     }
 
     /// 501: a Docker feature that skep does not implement.
@@ -77,7 +86,7 @@ impl From<RequestError> for ApiError {
             RequestError::Host(_) => (500, ErrorCode::Other),
             RequestError::Timeout => (504, ErrorCode::Other),
         };
-        Self { status, code, message: failure.to_string() }
+        Self { status, code, problem: failure.problem() }
     }
 }
 
@@ -94,7 +103,7 @@ impl From<HostError> for ApiError {
             | ErrorKind::Damaged
             | ErrorKind::Internal => 500,
         };
-        Self::new(status, error.message).with_code(match error.kind {
+        Self::new(status, error.problem).with_code(match error.kind {
             ErrorKind::Denied => ErrorCode::PullDenied,
             ErrorKind::RateLimited => ErrorCode::RateLimited,
             _ => ErrorCode::Other,
@@ -125,11 +134,11 @@ fn from_command_error(error: &CommandError) -> ApiError {
         }
         CommandError::Precondition(_) => (400, Some("FailedPrecondition")),
     };
-    let text = error.to_string();
-    let bare = code.filter(|_| !text.starts_with("rpc error:"));
-    let message =
-        bare.map_or(text.clone(), |code| format!("rpc error: code = {code} desc = {text}"));
-    ApiError::new(status, message).with_code(match error {
+    let mut problem = error.problem();
+    if let Some(code) = code.filter(|_| !problem.cause.starts_with("rpc error:")) {
+        problem = problem.prefixed(format!("rpc error: code = {code} desc = "));
+    }
+    ApiError::new(status, problem).with_code(match error {
         CommandError::Conflict(_) => ErrorCode::AlreadyExists,
         CommandError::OutOfSequence => ErrorCode::OutOfSequence,
         CommandError::NotLeader { .. } => ErrorCode::NoLeader,
@@ -154,21 +163,21 @@ mod tests {
             RequestError::LockedLeave,
             RequestError::LastManager,
             RequestError::Manager(String::new()),
-            RequestError::NoQuorum(CommandError::NotLeader { leader: None }, String::new()),
-            RequestError::NoQuorum(CommandError::Unavailable, String::new()),
+            RequestError::NoQuorum(CommandError::NotLeader { leader: None }, Problem::default()),
+            RequestError::NoQuorum(CommandError::Unavailable, Problem::default()),
         ] {
             let error = ApiError::from(failure);
-            assert_eq!(error.code, ErrorCode::decode("", &error.message), "{error}");
+            assert_eq!(error.code, ErrorCode::decode("", &error.to_string()), "{error}");
         }
     }
 
     #[test]
     fn statuses_and_texts_are_dockers() {
-        let taken = CommandError::Conflict("name conflicts with an existing object".to_owned());
+        let taken = CommandError::Conflict("name conflicts with an existing object".into());
         let error = ApiError::from(RequestError::Refused(taken));
         assert_eq!(error.status, 409);
         assert_eq!(
-            error.message,
+            error.to_string(),
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object"
         );
         let error = ApiError::from(RequestError::Refused(CommandError::OutOfSequence));
@@ -182,7 +191,7 @@ mod tests {
             (RequestError::LastManager, 503),
             (RequestError::Manager(String::new()), 503),
             (RequestError::Join(String::new()), 503),
-            (RequestError::JoinRefused(String::new()), 400),
+            (RequestError::JoinRefused(Problem::default()), 400),
         ] {
             assert_eq!(ApiError::from(failure).status, status);
         }

@@ -56,7 +56,7 @@ pub(crate) fn find_described<'a, T>(
     }
     let found = if by_name.is_empty() { by_prefix } else { by_name };
     match found.as_slice() {
-        [] => Err(ApiError::not_found(format!("{kind} {name_or_id} not found"))),
+        [] => Err(ApiError::not_found(format!("{kind} {name_or_id} not found")).about(name_or_id)),
         [one] => Ok(one.object),
         several => {
             let descriptions: Vec<_> =
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(id("abc1"), Ok("abc1"));
         assert_eq!(id("abc"), Ok("abd2"), "an exact name wins over an ID prefix");
         assert_eq!(id("abd"), Ok("abd2"));
-        assert_eq!(id("we"), Err(ApiError::not_found("service we not found")));
+        assert_eq!(id("we"), Err(ApiError::not_found("service we not found").about("we")));
         assert_eq!(id(""), Err(ApiError::not_found("service  not found")));
         assert_eq!(
             id("ab"),

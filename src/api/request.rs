@@ -176,7 +176,7 @@ mod tests {
     fn parse(content_type: &str, body: &str) -> Result<VolumeCreate, String> {
         let headers = vec![("content-type".to_owned(), content_type.to_owned())];
         let mut bytes = body.as_bytes();
-        ApiRequest::new("POST".to_owned(), headers, &mut bytes).json().map_err(|e| e.message)
+        ApiRequest::new("POST".to_owned(), headers, &mut bytes).json().map_err(|e| e.to_string())
     }
 
     #[test]

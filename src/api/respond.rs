@@ -5,6 +5,8 @@ use std::io::{self, Write};
 use serde::Serialize;
 use skep_model::engine::{ErrorBody, Warnings};
 use skep_model::error_code;
+use skep_model::problem::Details;
+use skep_model::problem::Problem;
 
 use super::errors::ApiError;
 use super::version::API_VERSION;
@@ -58,7 +60,7 @@ impl Reply {
     /// An error in Docker's form.
     #[must_use]
     pub(crate) fn error(error: &ApiError) -> Self {
-        let body = error_body(&error.message).into_bytes();
+        let body = error_body(error).into_bytes();
         let headers = vec![(error_code::HEADER, error.code.as_str().to_owned())];
         Self::Buffered { status: error.status, content_type: JSON, headers, body }
     }
@@ -71,8 +73,13 @@ impl Reply {
 
     /// 200 with the warnings, or without a body if there are none.
     #[must_use]
-    pub(crate) fn warnings(warnings: Vec<String>) -> Self {
-        if warnings.is_empty() { Self::empty(200) } else { Self::json(&Warnings { warnings }) }
+    pub(crate) fn warnings(warnings: Vec<Problem>) -> Self {
+        if warnings.is_empty() {
+            return Self::empty(200);
+        }
+        let mut details = Details::default();
+        let warnings = details.record_all(warnings);
+        Self::json(&Warnings { warnings, details })
     }
 
     /// A stream of JSON values, one per line.
@@ -97,9 +104,10 @@ pub(crate) fn common_headers() -> [(&'static str, String); 4] {
     ]
 }
 
-fn error_body(message: &str) -> String {
-    let body = ErrorBody { message: message.to_owned() };
-    // Serializing a struct with one string cannot fail.
+fn error_body(error: &ApiError) -> String {
+    let mut body = ErrorBody::default();
+    body.message = body.details.record(error.problem.clone());
+    // Serializing strings cannot fail.
     let mut text = serde_json::to_string(&body).unwrap_or_default();
     text.push('\n');
     text
@@ -108,7 +116,7 @@ fn error_body(message: &str) -> String {
 /// A complete, serialized error response with `Connection: close`.
 #[must_use]
 pub(crate) fn plain_error(error: &ApiError) -> String {
-    let body = error_body(&error.message);
+    let body = error_body(error);
     let mut text = stream_head(error.status, JSON);
     text.extend([error_code::HEADER, ": ", error.code.as_str(), "\r\n"]);
     text.push_str(&format!("Content-Length: {}\r\nConnection: close\r\n\r\n{body}", body.len()));

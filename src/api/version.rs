@@ -67,12 +67,12 @@ mod tests {
         assert_eq!(split("/version"), Ok((API_VERSION, "/version")));
         assert_eq!(split("/volumes/x"), Ok((API_VERSION, "/volumes/x")));
         assert_eq!(
-            split("/v1.23/info").unwrap_err().message,
+            split("/v1.23/info").unwrap_err().to_string(),
             "client version 1.23 is too old. Minimum supported API version is 1.24, please upgrade \
              your client to a newer version"
         );
         assert_eq!(
-            split("/v1.52/info").unwrap_err().message,
+            split("/v1.52/info").unwrap_err().to_string(),
             "client version 1.52 is too new. Maximum supported API version is 1.51"
         );
         assert!(split("/v99999999999.1/x").is_err());

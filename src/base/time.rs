@@ -1,7 +1,7 @@
 //! Timestamps and durations as plain numbers, passed in as arguments.
 //!
 //! [`Time`] is monotonic and meaningless after a reboot. [`Wall`] is for display and may jump. This
-//! module never reads a clock; `host::os::clock` does.
+//! module never reads a clock; `skep_os::clock` does.
 
 use std::fmt;
 use std::ops::{Add, Sub};

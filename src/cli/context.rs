@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use skep_base::escape;
+use skep_model::problem::Problem;
 
 use super::client::Client;
 use super::error::{CliError, error_line, written};
@@ -129,12 +130,13 @@ impl Context {
 
     /// Writes a line to standard output.
     pub(crate) fn print_line(&mut self, text: &str) -> Result<(), CliError> {
-        let line = format!("{text}\n");
-        self.print(&if self.is_terminal && live_view::is_open() {
-            with_own_names(&line)
-        } else {
-            line
-        })
+        self.print(&format!("{text}\n"))
+    }
+
+    /// Writes a line to standard output. Above a live view, it has the names of the view's rows.
+    pub(crate) fn print_note(&mut self, note: &Problem) -> Result<(), CliError> {
+        let is_above_view = self.is_terminal && live_view::is_open();
+        self.print_line(&if is_above_view { with_own_names(note) } else { note.to_string() })
     }
 
     /// Writes bytes to standard output unchanged: container output, or cursor movements.
@@ -158,6 +160,11 @@ impl Context {
     pub(crate) fn print_error(&mut self, text: &str) -> Result<(), CliError> {
         self.flush()?;
         error_line(text)
+    }
+
+    /// Writes a warning to standard error, with the names in the Compose file.
+    pub(crate) fn warn(&mut self, warning: &Problem) -> Result<(), CliError> {
+        self.print_error(&format!("WARNING: {}", with_own_names(warning)))
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use skep_base::escape;
 use skep_model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
+use skep_model::problem::Problem;
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
 use super::{live_view, message};
@@ -18,8 +19,8 @@ const DAEMON_PREFIX: &str = "Error response from daemon: ";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// An error response from the daemon.
-    #[error("{DAEMON_PREFIX}{}", without_wrapping(.message))]
-    Daemon { status: u16, code: ErrorCode, message: String },
+    #[error("{DAEMON_PREFIX}{}", without_wrapping(.problem))]
+    Daemon { status: u16, code: ErrorCode, problem: Problem },
     /// No daemon is listening on the socket.
     #[error(
         "Cannot connect to the skep daemon at {host}. Is the daemon running?\n\
@@ -28,11 +29,7 @@ pub(crate) enum CliError {
     )]
     NotRunning { host: String },
     /// The socket may not be opened by this user.
-    #[error(
-        "permission denied while trying to connect to the skep daemon socket at {host}\n\
-         Run the command with sudo. {}",
-        group_hint(.host)
-    )]
+    #[error("{}", permission_denied(.host))]
     Permission { host: String },
     /// The host has an unsupported form.
     #[error("unable to parse docker host `{0}`: use unix:///PATH or ssh://[USER@]HOST[:PORT]")]
@@ -73,15 +70,15 @@ pub(crate) enum CliError {
         source_name: String,
         source: io::Error,
     },
-    /// An error detected by the CLI itself, printed as is.
+    /// An error detected by the CLI itself.
     #[error("{0}")]
-    Plain(String),
+    Plain(Problem),
     /// As [`Self::Plain`], for an error that a caller may handle.
     #[error(transparent)]
     Coded(CodedError),
     /// No Compose file was named, and none was found.
     #[error("{0}")]
-    NoComposeFile(String),
+    NoComposeFile(Problem),
     /// Exit with a process's status and print nothing more.
     #[error("exit status {0}")]
     Status(u8),
@@ -107,33 +104,66 @@ impl CliError {
         }
     }
 
-    /// Appends text to the message of a plain error, or of one that has a code.
+    /// The error as the user sees it, with its remedy and its names.
     #[must_use]
-    pub(crate) fn with_suffix(mut self, text: &str) -> Self {
-        if let Self::Plain(message)
-        | Self::Daemon { message, .. }
-        | Self::Coded(CodedError { message, .. }) = &mut self
+    pub(crate) fn problem(&self) -> Problem {
+        match self {
+            Self::Daemon { problem, .. } => without_wrapping(problem).prefixed(DAEMON_PREFIX),
+            Self::Plain(problem)
+            | Self::Coded(CodedError { problem, .. })
+            | Self::NoComposeFile(problem) => problem.clone(),
+            Self::Permission { host } => permission_denied(host),
+            Self::File { path, .. } | Self::Source { source_name: path, .. } => {
+                Problem::new(self.to_string()).about(path)
+            }
+            _ => Problem::new(self.to_string()),
+        }
+    }
+
+    /// Changes the problem of a plain error, or of one that has a code, and of no other.
+    #[must_use]
+    pub(crate) fn map_problem(mut self, change: impl FnOnce(Problem) -> Problem) -> Self {
+        if let Self::Plain(problem)
+        | Self::Daemon { problem, .. }
+        | Self::Coded(CodedError { problem, .. }) = &mut self
         {
-            message.push_str(text);
+            *problem = change(std::mem::take(problem));
         }
         self
     }
+
+    /// Appends text to the message of a plain error, or of one that has a code.
+    #[must_use]
+    pub(crate) fn with_suffix(self, text: &str) -> Self {
+        self.map_problem(|problem| problem.suffixed(text))
+    }
 }
 
-/// A daemon's message without the parts that only Docker's clients expect.
-pub(crate) fn without_wrapping(message: &str) -> String {
+/// A daemon's problem without the parts that only Docker's clients expect.
+pub(crate) fn without_wrapping(problem: &Problem) -> Problem {
     let wrapped =
-        message.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
-    wrapped.map_or(message, |(_, cause)| cause).replacen(NO_LEADER_ADVICE, "", 1)
+        problem.cause.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
+    let cause = wrapped.map_or(problem.cause.as_str(), |(_, cause)| cause);
+    let mut unwrapped = problem.clone();
+    unwrapped.cause = cause.replacen(NO_LEADER_ADVICE, "", 1);
+    unwrapped
 }
 
-fn group_hint(host: &str) -> &'static str {
+fn permission_denied(host: &str) -> Problem {
+    let problem = Problem::new(format!(
+        "permission denied while trying to connect to the skep daemon socket at {host}\nRun the \
+         command with sudo. "
+    ));
     let socket = host.strip_prefix("unix://").and_then(|it| Path::new(it).metadata().ok());
     if socket.is_some_and(|it| it.gid() != 0) {
-        "To do without, run this once and log in again:\n  sudo usermod -aG skep $USER"
-    } else {
-        "To do without, or over ssh, the user must be in the group skep: see 'skep help remote-deploy'."
+        return problem.suffixed(
+            "To do without, run this once and log in again:\n  sudo usermod -aG skep $USER",
+        );
     }
+    problem
+        .suffixed("To do without, or over ssh, the user must be in the group skep")
+        .run("see", "skep help remote-deploy")
+        .advise(".")
 }
 
 /// Recommends `init` only where no daemon has been set up yet.
@@ -159,9 +189,9 @@ fn go_style_message(error: &io::Error) -> String {
     text.split(" (os error").next().unwrap_or(&text).to_lowercase()
 }
 
-/// Creates an error that prints `text` as is.
-pub(crate) fn plain(text: impl Into<String>) -> CliError {
-    CliError::Plain(text.into())
+/// Creates an error from a problem, or from a text that is printed as it is.
+pub(crate) fn plain(problem: impl Into<Problem>) -> CliError {
+    CliError::Plain(problem.into())
 }
 
 static IGNORES_OUTPUT_ERRORS: AtomicBool = AtomicBool::new(false);
@@ -182,14 +212,14 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 
 /// Writes a line to standard error.
 pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
-    let line = format!("{}\n", escape::multi_line(&message::with_own_names(text)));
+    let line = format!("{}\n", escape::multi_line(text));
     written(live_view::above(line.as_bytes(), &mut || io::stderr().write_all(line.as_bytes())))
 }
 
 /// Writes an error to standard error, with its remedy below its cause.
-pub(crate) fn print(text: &str) -> Result<(), CliError> {
-    let text = if io::stderr().is_terminal() { &text.replace(DAEMON_PREFIX, "") } else { text };
-    error_line(&message::lay_out(text))
+pub(crate) fn print(problem: &Problem) -> Result<(), CliError> {
+    let text = message::lay_out(problem);
+    error_line(&if io::stderr().is_terminal() { text.replace(DAEMON_PREFIX, "") } else { text })
 }
 
 /// Makes `status` the command's exit status.
@@ -199,7 +229,7 @@ pub(crate) fn exit_with(status: u8) -> Result<(), CliError> {
 
 /// Prints an error that does not end the command, such as that of a background thread.
 pub(crate) fn report(result: Result<(), CliError>) {
-    if result.or_else(|error| print(&error.to_string())).is_err() {
+    if result.or_else(|error| print(&error.problem())).is_err() {
         // Standard error is closed.
     }
 }
@@ -207,4 +237,22 @@ pub(crate) fn report(result: Result<(), CliError>) {
 /// Accepts that the object of a request is already gone.
 pub(crate) fn ignore_not_found<T>(result: Result<T, CliError>) -> Result<(), CliError> {
     result.map(drop).or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_daemon_error_loses_its_wrapping_and_keeps_its_fields() {
+        let sent = Problem::new("rpc error: code = Unknown desc = shop_db is held")
+            .about("shop_db")
+            .run("run", "skep compose up -d");
+        let error = CliError::Daemon { status: 409, code: ErrorCode::Other, problem: sent };
+        let problem = error.problem();
+        assert_eq!(problem.cause, "Error response from daemon: shop_db is held");
+        assert_eq!(Vec::from_iter(problem.commands()), ["skep compose up -d"]);
+        assert_eq!(problem.names, ["shop_db"]);
+        assert_eq!(error.to_string(), problem.to_string());
+    }
 }

@@ -72,8 +72,8 @@ pub(crate) fn pin(
     let distribution = match query_registry(ctx, &container.image, auth) {
         Ok(distribution) => distribution,
         Err(error) if error.code() == ErrorCode::LoadedImage => return Ok(Lookup::NotFound),
-        Err(CliError::Daemon { status, message, .. }) => {
-            warn(ctx, &container.image, &message)?;
+        Err(CliError::Daemon { status, problem, .. }) => {
+            warn(ctx, &container.image, &problem.to_string())?;
             return Ok(if status == 404 { Lookup::NotFound } else { Lookup::Failed });
         }
         Err(error @ CliError::BadJson(_)) => {

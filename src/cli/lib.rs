@@ -92,7 +92,7 @@ pub fn run(args: Vec<String>, is_docker: bool, hooks: Hooks) -> ExitCode {
     let arguments: Vec<&str> = invocation.args.iter().map(String::as_str).collect();
     let skep = match Skep::from_args(&["skep"], &arguments) {
         Ok(skep) => skep,
-        Err(exit) => return fail(&CliError::Plain(exit.output.trim_end().to_owned())),
+        Err(exit) => return fail(&error::plain(exit.output.trim_end())),
     };
     let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
     let is_local = matches!(skep.command, Command::Daemon(_) | Command::Demo(_));
@@ -248,7 +248,7 @@ fn fail(error: &CliError) -> ExitCode {
     }
     let printed = match error {
         CliError::Reported => Ok(()),
-        error => error::print(&error.to_string()),
+        error => error::print(&error.problem()),
     };
     match printed {
         Ok(()) | Err(_) => ExitCode::FAILURE,

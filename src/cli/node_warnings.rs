@@ -7,11 +7,14 @@ use std::time::{Duration, Instant};
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
-use skep_model::engine::diagnosis::{KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings};
+use skep_model::engine::diagnosis::{
+    KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings, Warning,
+};
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::task::{Task, TaskSpec};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::sharing::SERVICE_PREFIX;
 
 use super::client::Client;
@@ -21,6 +24,7 @@ use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
 use crate::json;
+use crate::message::with_own_names;
 use crate::text::{capitalize, ellipsis};
 
 /// How long a command that does not wait for its tasks waits for warnings.
@@ -39,6 +43,16 @@ const TEXT_CHARS_MAX: usize = 1_000;
 /// Text from a node, as one line of bounded length without control characters.
 pub(super) fn sanitize(text: &str) -> String {
     ellipsis(&escape::single_line(text), TEXT_CHARS_MAX)
+}
+
+/// As [`sanitize`]. A problem that has to be shortened keeps only its names.
+fn sanitize_problem(problem: Problem) -> Problem {
+    let problem = problem.single_line();
+    let text = problem.to_string();
+    if text.chars().count() <= TEXT_CHARS_MAX {
+        return problem;
+    }
+    Problem::new(ellipsis(&text, TEXT_CHARS_MAX)).about_all(&problem.names)
 }
 
 /// A name for each of these host names and addresses. A shared host name gets the address added.
@@ -103,7 +117,9 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
 
 /// A warning, and the nodes that have it, as in `node pi1`.
 pub(super) struct Finding {
-    pub text: String,
+    pub problem: Problem,
+    /// Why a published port is closed. It is empty for other findings, and from an older node.
+    pub reason: Problem,
     pub nodes: String,
     /// The services with a task on such a node, if the warning is about one of their ports.
     pub closed_for: Vec<String>,
@@ -111,16 +127,16 @@ pub(super) struct Finding {
 
 impl Finding {
     pub(super) fn as_warning(&self) -> String {
-        format!("WARNING: {}: {}", self.nodes, self.text)
+        format!("WARNING: {}: {}", self.nodes, with_own_names(&self.problem))
     }
 
     /// For a closed port: the cause, and the remedy on the next line.
-    pub(super) fn as_failure(&self) -> String {
-        let reason = self.text.split_once(": ").map(|it| it.1).filter(|it| it.starts_with("port "));
-        match reason.and_then(|it| it.split_once("; ")) {
-            Some((cause, remedy)) => format!("on {}, {cause}\n{}.", self.nodes, capitalize(remedy)),
-            None => format!("{}: {}", self.nodes, self.text),
+    pub(super) fn as_failure(&self) -> Problem {
+        if self.reason.remedy.is_empty() {
+            return self.problem.clone().prefixed(format!("{}: ", self.nodes));
         }
+        let remedy = String::from_iter(self.reason.remedy.iter().map(ToString::to_string));
+        Problem::new(format!("on {}, {}\n{}.", self.nodes, self.reason.cause, capitalize(&remedy)))
     }
 }
 
@@ -143,7 +159,9 @@ pub(super) fn report_shared_network(
     let Some(container) = &task.spec.container_spec else { return Ok(()) };
     if container.network_mode.starts_with(SERVICE_PREFIX) {
         for text in &service.warnings {
-            ctx.print_error(&format!("WARNING: {}: {}", service.spec.name, sanitize(text)))?;
+            let name = &service.spec.name;
+            let problem = sanitize_problem(service.details.of(text));
+            ctx.warn(&problem.prefixed(format!("{name}: ")).about(name))?;
         }
     }
     if !container.kill_switch {
@@ -151,7 +169,7 @@ pub(super) fn report_shared_network(
     }
     let response = fetch(&ctx.client.on_node(&task.node_id), TIMEOUT_SECS).unwrap_or_default();
     let mut own = response.warnings.iter().filter(|it| it.service == service.spec.name);
-    own.try_for_each(|it| ctx.print_error(&format!("WARNING: {}", it.text)))
+    own.try_for_each(|warning| ctx.warn(&warning.details.of(&warning.text).about(&warning.service)))
 }
 
 fn try_collect(
@@ -188,23 +206,31 @@ fn try_collect(
     nodes.sort_by(|a, b| natural_cmp(&a.hostname, &b.hostname));
     let deadline = Instant::now() + Duration::from_secs(timeout_secs);
     let responses = request_all(&nodes, |client| fetch_when_applied(client, &ports, deadline));
-    let mut by_text: BTreeMap<String, (Vec<&str>, Vec<String>)> = BTreeMap::new();
+    let mut by_text: BTreeMap<String, (Warning, Vec<&str>, Vec<String>)> = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
-        for (text, port) in relevant(response, &ports, &kinds(&node.id)) {
+        for (text, warning) in relevant(response, &ports, &kinds(&node.id)) {
             let is_closed = |service: &&Service| {
-                ingress_ports(service).contains(&port)
+                ingress_ports(service).contains(&warning.port)
                     && tasks.iter().any(|it| it.service_id == service.id && it.node_id == node.id)
             };
-            let (hosts, closed_for) = by_text.entry(text).or_default();
+            let (first, hosts, closed_for) = by_text.entry(text).or_default();
             hosts.push(&node.hostname);
             closed_for.extend(services.iter().filter(is_closed).map(|it| it.spec.name.clone()));
+            if hosts.len() == 1 {
+                *first = warning;
+            }
         }
     }
-    let finding = |(text, (nodes, closed_for)): (String, (Vec<&str>, _))| {
+    let finding = |(warning, nodes, closed_for): (Warning, Vec<&str>, _)| {
         let noun = if nodes.len() == 1 { "node" } else { "nodes" };
-        Finding { text, nodes: format!("{noun} {}", nodes.join(", ")), closed_for }
+        Finding {
+            problem: warning.details.of(&warning.text),
+            reason: sanitize_problem(warning.details.of(&warning.reason)),
+            nodes: format!("{noun} {}", nodes.join(", ")),
+            closed_for,
+        }
     };
-    Ok(by_text.into_iter().map(finding).collect())
+    Ok(by_text.into_values().map(finding).collect())
 }
 
 /// Repeats the request until the node has tried to open all `ports`, or until the deadline.
@@ -234,12 +260,12 @@ fn limits_memory(spec: &TaskSpec) -> bool {
 }
 
 /// What to print about one node for services that publish `ports` and are affected by warnings of
-/// these `kinds`. Each text has its port, if it is about one.
+/// these `kinds`. The keys are the texts of the warnings.
 fn relevant(
     response: Result<NodeWarnings, CliError>,
     ports: &BTreeSet<String>,
     kinds: &[&str],
-) -> BTreeMap<String, String> {
+) -> BTreeMap<String, Warning> {
     const UNCONFIRMED: &str =
         "no confirmation yet that the published ports are open; run 'skep check --cluster'";
     let (is_confirmed, warnings) = match response {
@@ -251,8 +277,9 @@ fn relevant(
         KIND_PORT => ports.contains(&it.port),
         kind => kinds.contains(&kind),
     });
-    let unconfirmed = (!is_confirmed).then(|| (UNCONFIRMED.to_owned(), String::new()));
-    warnings.map(|it| (it.text, it.port)).chain(unconfirmed).collect()
+    let unconfirmed =
+        (!is_confirmed).then(|| Warning { text: UNCONFIRMED.to_owned(), ..Warning::default() });
+    warnings.chain(unconfirmed).map(|warning| (warning.text.clone(), warning)).collect()
 }
 
 /// The ports that a service publishes on every node. A refused host-mode port fails its task
@@ -297,7 +324,7 @@ mod tests {
             Err(CliError::Daemon {
                 status,
                 code: skep_model::error_code::ErrorCode::Other,
-                message: String::new(),
+                problem: Problem::default(),
             })
         };
         for (response, port, has_tasks, expected) in [
@@ -329,6 +356,17 @@ mod tests {
             ingress_ports(&serde_json::from_value(service).unwrap()),
             ["80/tcp", "30000/tcp"]
         );
+    }
+
+    #[test]
+    fn a_closed_port_fails_with_its_reason_if_the_node_sends_one() {
+        let reason = Problem::new("port 80/tcp is in use").separated_by("; ").advise("free it");
+        let problem = Problem::new(format!("port 80/tcp is not published: {reason}"));
+        let mut finding =
+            Finding { problem, reason, nodes: "node pi".to_owned(), closed_for: Vec::new() };
+        assert_eq!(finding.as_failure().to_string(), "on node pi, port 80/tcp is in use\nFree it.");
+        finding.reason = Problem::default();
+        assert_eq!(finding.as_failure().to_string(), format!("node pi: {}", finding.problem));
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! Fetches tasks with their verdicts, groups them by slot, and describes them.
 
 use skep_base::collections::BTreeMap;
-use skep_base::escape;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
@@ -119,11 +119,12 @@ pub(crate) fn observe(mut tasks: Vec<Task>, nodes: &[Node]) -> Vec<ObservedTask>
             && task.desired_state == TaskState::Running
             && !has_successor(task)
         {
-            observed.task.status.err += &format!(
-                ", and the manager still waits for it: if it is dead, run 'skep node update \
-                 --availability drain {}'",
-                node.description.hostname
-            );
+            let drain =
+                format!("skep node update --availability drain {}", node.description.hostname);
+            let status = &mut observed.task.status;
+            let cause = format!("{}, and the manager still waits for it", status.err);
+            status.err =
+                status.details.record(Problem::new(cause).run("if it is dead, run", drain));
         }
         observed
     };
@@ -149,36 +150,43 @@ pub(crate) fn start_obstacle(
     service: &Service,
     tasks: &[ObservedTask],
     is_accepted: &dyn Fn(&str) -> bool,
-) -> Option<String> {
+) -> Option<Problem> {
     by_slot(service, tasks).into_values().find_map(|slot| {
         let task = slot.iter().find(|it| {
             matches!(it.desired_state, TaskState::Ready | TaskState::Running)
                 && !(it.verdict.has_started() && is_accepted(&it.node_id))
         })?;
         let last = slot.iter().rfind(|it| !it.should_run()).filter(|_| task.status.err.is_empty());
-        Some(last.unwrap_or(task).status.err.clone())
+        Some(error_of(last.unwrap_or(task)))
     })
 }
 
 /// The task's error, with its cause first.
-pub(crate) fn explain(task: &Task) -> String {
-    let error = cause::lead_with_cause(&task.status.err);
+pub(crate) fn explain(task: &Task) -> Problem {
+    let mut problem = error_of(task);
+    let error = cause::lead_with_cause(&problem.cause);
     // runc's last clause says all about a program that cannot run.
     let error = error.find("exec: \"").map_or(&*error, |at| &error[at..]);
-    escape::single_line(error.strip_prefix("task: ").unwrap_or(error)).into_owned()
+    error.strip_prefix("task: ").unwrap_or(error).clone_into(&mut problem.cause);
+    problem.single_line()
+}
+
+/// The task's error as its node or a manager has reported it. It is empty if there is none.
+pub(crate) fn error_of(task: &Task) -> Problem {
+    task.status.details.of(&task.status.err)
 }
 
 /// For example `task web.1 failed: exit status 1`.
-pub(crate) fn describe(task: &ObservedTask, service: &Service) -> String {
+pub(crate) fn describe(task: &ObservedTask, service: &Service) -> Problem {
     describe_in_state(task, task.display_state(), service)
 }
 
 /// Like [`describe`], for a task without a verdict, such as the result of [`failed_task`].
-pub(crate) fn describe_reported(task: &Task, service: &Service) -> String {
+pub(crate) fn describe_reported(task: &Task, service: &Service) -> Problem {
     describe_in_state(task, task.status.state, service)
 }
 
-fn describe_in_state(task: &Task, state: TaskState, service: &Service) -> String {
+fn describe_in_state(task: &Task, state: TaskState, service: &Service) -> Problem {
     let slot = match task.slot {
         0 if service.spec.mode.is_global() => format!(".{}", task.node_id),
         0 => String::new(),
@@ -190,9 +198,10 @@ fn describe_in_state(task: &Task, state: TaskState, service: &Service) -> String
         TaskState::Rejected => "was ",
         _ => "is ",
     };
-    let error = cause::lead_with_cause(&task.status.err);
+    let mut error = error_of(task);
+    error.cause = cause::lead_with_cause(&error.cause);
     let colon = if error.is_empty() { "" } else { ": " };
-    format!("task {name}{slot} {verb}{state}{colon}{}", escape::single_line(&error))
+    error.single_line().prefixed(format!("task {name}{slot} {verb}{state}{colon}")).about(name)
 }
 
 /// The task whose failure paused the service's update or rolled it back.

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use skep_model::problem::Problem;
+
 use super::node::Location;
 
 /// The file name of a document that was made from flags.
@@ -13,25 +15,28 @@ pub struct Diagnostic {
     pub location: Location,
     /// The path of the key, such as `services.web.ports`. May be empty.
     pub key: String,
-    /// The cause and the remedy.
-    pub message: String,
+    pub message: Problem,
+}
+
+impl Diagnostic {
+    /// The message after its location and its key.
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        let Location { file, line, .. } = &self.location;
+        if &**file == COMMAND_LINE {
+            // The user has typed no section and no service name.
+            let key = self.key.splitn(3, '.').nth(2).map(|key| format!("{key}: "));
+            return self.message.clone().prefixed(key.unwrap_or_default());
+        }
+        let line = if *line > 0 { format!(":{line}") } else { String::new() };
+        let key = if self.key.is_empty() { String::new() } else { format!(": {}", self.key) };
+        self.message.clone().prefixed(format!("{file}{line}{key}: ")).about(file)
+    }
 }
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if &*self.location.file == COMMAND_LINE {
-            // The user has typed no section and no service name.
-            self.key.splitn(3, '.').skip(2).try_for_each(|key| write!(f, "{key}: "))?;
-            return f.write_str(&self.message);
-        }
-        f.write_str(&self.location.file)?;
-        if self.location.line > 0 {
-            write!(f, ":{}", self.location.line)?;
-        }
-        if !self.key.is_empty() {
-            write!(f, ": {}", self.key)?;
-        }
-        write!(f, ": {}", self.message)
+        self.problem().fmt(f)
     }
 }
 
@@ -46,13 +51,13 @@ pub struct Diagnostics {
 
 impl Diagnostics {
     /// Records a problem that prevents a deploy.
-    pub(crate) fn error(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(crate) fn error(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         let (location, key) = (location.clone(), key.to_owned());
         self.errors.push(Diagnostic { location, key, message: message.into() });
     }
 
     /// Records a problem that the user should know of.
-    pub(crate) fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(crate) fn warning(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         let (location, key) = (location.clone(), key.to_owned());
         self.warnings.push(Diagnostic { location, key, message: message.into() });
     }

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use skep_model::data_name::DataName;
 use skep_model::dependency::Dependency;
 use skep_model::engine::Labels;
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::image::platform::Platform;
+use skep_model::problem::Problem;
 
 use super::diagnostic::Diagnostics;
 use super::node::Location;
@@ -40,7 +42,7 @@ pub struct Stack {
     pub secrets: Vec<Payload>,
     pub configs: Vec<Payload>,
     /// The names of the volumes that must already exist.
-    pub external_volumes: Vec<(String, Origin)>,
+    pub external_volumes: Vec<(DataName, Origin)>,
 }
 
 /// The key of a file that defines an object.
@@ -52,12 +54,12 @@ pub struct Origin {
 
 impl Origin {
     /// Records an error at this key.
-    pub fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub fn error(&self, diagnostics: &mut Diagnostics, message: impl Into<Problem>) {
         diagnostics.error(&self.location, &self.key, message);
     }
 
     /// Records a warning at this key.
-    pub fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<String>) {
+    pub fn warning(&self, diagnostics: &mut Diagnostics, message: impl Into<Problem>) {
         diagnostics.warning(&self.location, &self.key, message);
     }
 }

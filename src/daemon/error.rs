@@ -5,6 +5,7 @@ use std::sync::mpsc::SyncSender;
 use skep_base::error_chain;
 use skep_logic::command::CommandError;
 use skep_model::error_code::CodedError;
+use skep_model::problem::Problem;
 
 /// The channel on which an API thread waits for its response.
 pub type Responder<T> = SyncSender<Result<T, RequestError>>;
@@ -22,7 +23,7 @@ pub enum RequestError {
     Refused(CommandError),
     /// Docker's text for a cluster without a leader, then the missing managers and the remedy; 503.
     #[error("{0}{1}")]
-    NoQuorum(CommandError, String),
+    NoQuorum(CommandError, Problem),
     /// Docker's text for a manager's command without a swarm; 503.
     #[error(
         "This node is not a swarm manager. Use \"skep init\" or \"skep join\" to connect this node to swarm and try again."
@@ -43,7 +44,7 @@ pub enum RequestError {
     Join(String),
     /// The join was rejected permanently, for example for a wrong token; 400.
     #[error("{0}")]
-    JoinRefused(String),
+    JoinRefused(Problem),
     /// A join is in progress; 503.
     #[error(
         "This node is already joining a swarm: wait for the join, or stop the daemon to cancel it"
@@ -82,16 +83,14 @@ pub enum RequestError {
     #[error(transparent)]
     Address(CodedError),
     /// Why a backup cannot be restored; 400.
-    #[error("cannot restore this backup: {0}")]
-    Backup(String),
+    #[error("{CANNOT_RESTORE}{0}")]
+    Backup(Problem),
     /// A takeover is not needed; 409.
-    #[error(
-        "the swarm has a leader, or enough managers to elect one, so nothing was changed. To use a standby, run 'skep volume promote' on a manager"
-    )]
+    #[error("{}", has_leader())]
     HasLeader,
     /// Invalid input; 400.
     #[error("{0}")]
-    Invalid(String),
+    Invalid(Problem),
     /// An operation on the host failed; 500.
     #[error("{0}")]
     Host(String),
@@ -108,6 +107,29 @@ impl RequestError {
     pub(crate) fn host(error: impl std::error::Error) -> Self {
         Self::Host(error_chain::format(&error))
     }
+
+    /// The message with its fields.
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        match self {
+            Self::Refused(error) => error.problem(),
+            Self::NoQuorum(error, advice) => error.problem().followed_by("", advice.clone()),
+            Self::Address(error) => error.problem.clone(),
+            Self::Backup(problem) => problem.clone().prefixed(CANNOT_RESTORE),
+            Self::HasLeader => has_leader(),
+            Self::JoinRefused(problem) | Self::Invalid(problem) => problem.clone(),
+            _ => Problem::new(self.to_string()),
+        }
+    }
+}
+
+const CANNOT_RESTORE: &str = "cannot restore this backup: ";
+
+fn has_leader() -> Problem {
+    Problem::new("the swarm has a leader, or enough managers to elect one, so nothing was changed.")
+        .separated_by(" ")
+        .mention("To use a standby, run", "skep volume promote")
+        .advise(" on a manager")
 }
 
 /// A fatal error. It is printed with its causes once, when the daemon exits.

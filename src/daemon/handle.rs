@@ -157,7 +157,7 @@ impl Handle {
         match self.shared.events.try_send(Event::Request(Box::new(request(reply_tx)))) {
             Ok(()) => wait_for_reply(&reply_rx, secs),
             Err(TrySendError::Full(_)) => {
-                Err(RequestError::Refused(CommandError::Busy(BUSY.to_owned())))
+                Err(RequestError::Refused(CommandError::Busy(BUSY.into())))
             }
             Err(TrySendError::Closed(_)) => Err(RequestError::Stopping),
         }

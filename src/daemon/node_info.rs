@@ -145,8 +145,8 @@ pub(super) fn cached_description(
     NodeDescription { routes, devices, volumes, binds, removed_copies, ..base.clone() }
 }
 
-const fn encoded_bytes(volume: &NodeVolume) -> usize {
-    volume.name.len() + volume.image_path.len() + VOLUME_HEAD_BYTES
+fn encoded_bytes(volume: &NodeVolume) -> usize {
+    volume.name.as_str().len() + volume.image_path.len() + VOLUME_HEAD_BYTES
 }
 
 /// The first [`NODE_VOLUMES_MAX`] volumes. Returns `None` if their names are too long, because a
@@ -318,7 +318,11 @@ mod tests {
     fn the_volume_list_is_bounded() {
         let volumes = |count: usize, width: usize| -> Vec<NodeVolume> {
             (0..count)
-                .map(|n| NodeVolume { name: format!("{n:0width$}"), local: true, ..<_>::default() })
+                .map(|n| NodeVolume {
+                    name: format!("{n:0width$}").into(),
+                    local: true,
+                    ..<_>::default()
+                })
                 .collect()
         };
         assert_eq!(bounded_volumes(Vec::new()), Some(Vec::new()));

@@ -174,7 +174,7 @@ pub(crate) fn check_certificate_lifetime(lifetime: Span) -> Result<(), RequestEr
     }
     Err(RequestError::Invalid(
         "rpc error: code = InvalidArgument desc = minimum certificate expiry time must be 1h0m0s"
-            .to_owned(),
+            .into(),
     ))
 }
 

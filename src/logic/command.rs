@@ -8,9 +8,11 @@ use skep_base::id::{ConfigId, Id, NetworkId, NodeId, ResourceId, SecretId, Servi
 use skep_model::as_written::AsWritten;
 use skep_model::cluster::ClusterSpec;
 use skep_model::container::ReplicaCommand;
+use skep_model::data_name::DataName;
 use skep_model::error_code::NO_LEADER_ADVICE;
 use skep_model::network::NetworkSpec;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
+use skep_model::problem::{self, Problem};
 use skep_model::service::Labels;
 use skep_model::spec_check::ValidSpec;
 use skep_model::standby::StandbyCommand;
@@ -112,7 +114,7 @@ pub enum Command {
     /// Raises the cluster to this feature level, which ends the rollback window.
     FinalizeUpgrade(#[serde(serialize_with = "Since::<2>::variant")] u32),
     /// Forgets where the data of the named volume is, so that its tasks may start elsewhere.
-    ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] String),
+    ReleaseVolume(#[serde(serialize_with = "Since::<2>::variant")] DataName),
     /// Starts a volume move, or changes its phase.
     MoveVolume(#[serde(serialize_with = "Since::<5>::variant")] MoveCommand),
     /// Sets the node of a volume or bind source.
@@ -159,25 +161,25 @@ const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not ha
 pub enum CommandError {
     /// No such object; answered with 404.
     #[error("{0}")]
-    NotFound(String),
+    NotFound(#[serde(with = "problem::as_text")] Problem),
     /// The name or port is taken; 409.
     #[error("{0}")]
-    Conflict(String),
+    Conflict(#[serde(with = "problem::as_text")] Problem),
     /// The spec is invalid; 400.
     #[error("{0}")]
-    Invalid(String),
+    Invalid(#[serde(with = "problem::as_text")] Problem),
     /// Unsupported, as in swarm; 501.
     #[error("{0}")]
-    Unimplemented(String),
+    Unimplemented(#[serde(with = "problem::as_text")] Problem),
     /// The update is based on a stale version; 500 with swarm's text.
     #[error("rpc error: code = Unknown desc = update out of sequence")]
     OutOfSequence,
     /// The log cannot be written; nothing was changed; 507.
     #[error("{0}")]
-    Storage(String),
+    Storage(#[serde(with = "problem::as_text")] Problem),
     /// A limit of the manager is reached; nothing was changed; 503.
     #[error("{0}")]
-    Busy(String),
+    Busy(#[serde(with = "problem::as_text")] Problem),
     /// This manager does not lead; nothing was changed; ask the leader, if one is known; 503.
     #[error("{NOT_LEADER}{NO_LEADER_ADVICE}")]
     NotLeader {
@@ -190,5 +192,24 @@ pub enum CommandError {
     Unavailable,
     /// A node cannot be changed or removed in the state that it is in; 500 or 400 as in swarm.
     #[error("{0}")]
-    Precondition(String),
+    Precondition(#[serde(with = "problem::as_text")] Problem),
+}
+
+impl CommandError {
+    /// The message with its remedy and its names. Its text is that of `Display`.
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        match self {
+            Self::NotFound(problem)
+            | Self::Conflict(problem)
+            | Self::Invalid(problem)
+            | Self::Unimplemented(problem)
+            | Self::Storage(problem)
+            | Self::Busy(problem)
+            | Self::Precondition(problem) => problem.clone(),
+            Self::OutOfSequence | Self::NotLeader { .. } | Self::Unavailable => {
+                Problem::new(self.to_string())
+            }
+        }
+    }
 }

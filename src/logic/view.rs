@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_model::cluster::Cluster;
+use skep_model::data_name::DataName;
 use skep_model::dispatcher::Dispatcher;
 use skep_model::network::Network;
 use skep_model::node::{Node, NodeState};
@@ -49,7 +50,7 @@ pub struct View {
     /// Tasks, including statuses that are not yet logged.
     pub tasks: Vec<Arc<Task>>,
     /// Where the data of each claimed volume is, by the volume's name.
-    pub volumes: BTreeMap<String, VolumeRecord>,
+    pub volumes: BTreeMap<DataName, VolumeRecord>,
     /// Unfinished and recent volume moves, oldest first.
     pub volume_moves: Vec<VolumeMove>,
     pub standbys: Vec<Standby>,

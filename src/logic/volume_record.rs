@@ -254,7 +254,7 @@ mod tests {
         });
         let bytes = record.encode().unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        expect_test::expect_file!["../../../tests/data/wire/volume-record-1.hex"]
+        expect_test::expect_file!["../../tests/data/wire/volume-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(VolumeRecord::decode(&bytes), Ok(record));
     }

@@ -6,6 +6,8 @@
 use skep_base::collections::BTreeSet;
 
 use super::engine::volume::Fingerprint;
+use crate::data_name::DataName;
+use crate::problem::{Problem, argument};
 
 /// The value of a directory in [`Fingerprint::entries`].
 pub const DIRECTORY: &str = "directory";
@@ -90,7 +92,7 @@ fn subtree<'a>(
 
 /// These relative paths of a bind as a list of full paths, for a message.
 #[must_use]
-pub fn list(bind: &str, paths: &[String]) -> String {
+pub fn list(bind: &DataName, paths: &[String]) -> String {
     let full = |path: &String| format!("{bind}/{path}").trim_end_matches('/').to_owned();
     let text = Vec::from_iter(paths.iter().take(LISTED_MAX).map(full)).join(", ");
     match paths.len().saturating_sub(LISTED_MAX) {
@@ -109,15 +111,18 @@ pub fn describe_conflict(files: &str, ours: &str, theirs: &str, has_baseline: bo
     }
 }
 
-/// The commands that resolve a conflict in a bind, for a user on the node `ours`.
+/// A conflict in a bind with the commands that resolve it, for a user on the node `ours`.
 #[must_use]
-pub fn conflict_remedy(bind: &str, ours: &str, theirs: &str) -> String {
-    let [bind, ours, theirs] = [bind, ours, theirs].map(super::volume::argument);
-    format!(
-        "To keep the version of {ours}, run 'skep volume sync --prefer {ours} {bind} {theirs}'. To \
-         keep that of {theirs}, run 'skep volume sync --prefer {theirs} {bind} {theirs}'. The other \
-         version is set aside"
-    )
+pub fn conflict(cause: String, bind: &DataName, ours: &str, theirs: &str) -> Problem {
+    let [ours, theirs] = [ours, theirs].map(argument);
+    let keep =
+        |node: &str| format!("skep volume sync --prefer {node} {} {theirs}", bind.argument());
+    Problem::new(cause)
+        .about(bind)
+        .separated_by(". ")
+        .mention(format!("To keep the version of {ours}, run"), keep(&ours))
+        .mention(format!(". To keep that of {theirs}, run"), keep(&theirs))
+        .advise(". The other version is set aside")
 }
 
 #[cfg(test)]

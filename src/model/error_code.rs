@@ -1,8 +1,10 @@
 //! Codes for the API errors that a client must distinguish from others with the same status.
 //!
-//! Every error response has its code in [`HEADER`], so its status and body remain Docker's.
+//! Every error response has its code in [`HEADER`], so its status and message remain Docker's.
 //! Releases up to 0.7.0 send no code. [`ErrorCode::decode`] is the only function that interprets
 //! their messages.
+
+use crate::problem::Problem;
 
 /// The response header with the name of the code.
 pub const HEADER: &str = "X-Skep-Error-Code";
@@ -75,17 +77,17 @@ impl ErrorCode {
     }
 
     #[must_use]
-    pub fn error(self, message: impl Into<String>) -> CodedError {
-        CodedError { code: self, message: message.into() }
+    pub fn error(self, problem: impl Into<Problem>) -> CodedError {
+        CodedError { code: self, problem: problem.into() }
     }
 }
 
 /// A message for the user, with a code for the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[error("{problem}")]
 pub struct CodedError {
     pub code: ErrorCode,
-    pub message: String,
+    pub problem: Problem,
 }
 
 impl From<String> for CodedError {
@@ -100,9 +102,21 @@ impl From<&str> for CodedError {
     }
 }
 
+impl From<Problem> for CodedError {
+    fn from(problem: Problem) -> Self {
+        ErrorCode::Other.error(problem)
+    }
+}
+
 impl From<CodedError> for String {
     fn from(error: CodedError) -> Self {
-        error.message
+        error.to_string()
+    }
+}
+
+impl From<CodedError> for Problem {
+    fn from(error: CodedError) -> Self {
+        error.problem
     }
 }
 

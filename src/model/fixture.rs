@@ -300,6 +300,7 @@ pub fn task() -> Task {
             pid: 77,
             exit_code: Some(1),
             ports: vec![port(PublishMode::Host)],
+            problem: None,
         },
         job_iteration: 6,
         not_before: Some(Wall(9)),

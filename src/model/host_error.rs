@@ -1,11 +1,13 @@
 //! The failure of an operation on a node's images, volumes or containers.
 
-/// A category, and a message that includes all causes.
+use crate::problem::Problem;
+
+/// A category, and a problem whose cause includes all underlying errors.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[error("{problem}")]
 pub struct HostError {
     pub kind: ErrorKind,
-    pub message: String,
+    pub problem: Problem,
 }
 
 /// The error category that callers branch on.

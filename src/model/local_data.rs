@@ -7,6 +7,7 @@
 use super::protocol::delivery::clean_path;
 use super::service::{ContainerSpec, Labels, Mount, MountKind};
 use super::task::Task;
+use crate::data_name::DataName;
 use crate::label;
 
 /// The labels `skep.data.*` of a service. Each list item is a label with a number as its suffix.
@@ -14,10 +15,10 @@ use crate::label;
 pub struct DataLabels {
     /// The host paths that the service claims: sources of bind mounts, and devices of volumes with
     /// `o=bind`. They have no repeated or trailing slash.
-    pub binds: Vec<String>,
+    pub binds: Vec<DataName>,
     /// The volume names and host paths of all services that must run on the same node. The first of
     /// these services is placed before the others exist.
-    pub group: Vec<String>,
+    pub group: Vec<DataName>,
     /// The constraints of those services.
     pub constraints: Vec<String>,
 }
@@ -26,9 +27,9 @@ impl DataLabels {
     #[must_use]
     pub fn read(labels: &Labels) -> Self {
         Self {
-            binds: label::DATA_BINDS.get(labels).cloned().collect(),
-            group: label::DATA_GROUP.get(labels).cloned().collect(),
-            constraints: label::DATA_CONSTRAINTS.get(labels).cloned().collect(),
+            binds: label::DATA_BINDS.get(labels),
+            group: label::DATA_GROUP.get(labels),
+            constraints: label::DATA_CONSTRAINTS.get(labels),
         }
     }
 
@@ -38,18 +39,6 @@ impl DataLabels {
         label::DATA_GROUP.add(labels, &self.group);
         label::DATA_CONSTRAINTS.add(labels, &self.constraints);
     }
-}
-
-/// Whether two volume names or host paths refer to some of the same files.
-#[must_use]
-pub fn overlaps(a: &str, b: &str) -> bool {
-    contains(a, b) || contains(b, a)
-}
-
-/// Whether the volume name or host path `outer` refers to all files of `inner`.
-#[must_use]
-pub fn contains(outer: &str, inner: &str) -> bool {
-    inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// The name of the volume that keeps `path` for a slot. `slot` may be a template. Different paths
@@ -112,13 +101,13 @@ impl Task {
 impl Mount {
     /// The host path that the mount uses, in the form of [`DataLabels::binds`].
     #[must_use]
-    pub fn host_path(&self) -> Option<String> {
+    pub fn host_path(&self) -> Option<DataName> {
         let path = match &self.kind {
             MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } => source,
             MountKind::Volume { .. } => self.driver_options.get("device")?,
             MountKind::Tmpfs { .. } => return None,
         };
-        path.starts_with('/').then(|| clean_path(path))
+        path.starts_with('/').then(|| DataName::new(clean_path(path)))
     }
 
     /// Whether this is the mount of [`Task::image_mount`].

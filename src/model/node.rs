@@ -11,7 +11,8 @@ use super::network::Subnet;
 use super::object::Meta;
 use super::resource::Generic;
 use super::service::Labels;
-use super::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use super::volume::{NODE_VOLUMES_MAX, NodeVolume};
+use crate::data_name::DataName;
 
 /// Maximum number of device paths that a node reports; the last in sort order are omitted.
 pub const DEVICES_MAX: usize = 512;
@@ -44,15 +45,15 @@ impl Node {
 
     /// The node's entry for a named volume or a bind source, if it reports one.
     #[must_use]
-    pub fn volume(&self, name: &str) -> Option<&NodeVolume> {
-        self.description.copies().find(|copy| copy.name == name)
+    pub fn volume(&self, name: &DataName) -> Option<&NodeVolume> {
+        self.description.copies().find(|copy| copy.name == *name)
     }
 
     /// Whether the node's complete report does not list the volume. Only the node itself notices
     /// that a bind source is missing.
     #[must_use]
-    pub fn lacks_volume(&self, name: &str) -> bool {
-        self.reports_all_volumes() && !is_bind(name) && self.volume(name).is_none()
+    pub fn lacks_volume(&self, name: &DataName) -> bool {
+        self.reports_all_volumes() && !name.is_bind() && self.volume(name).is_none()
     }
 
     #[must_use]

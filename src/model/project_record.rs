@@ -13,6 +13,7 @@ use super::resource::{PAYLOAD_BYTES_MAX, Resource};
 use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
 use super::update_labels;
+use crate::data_name::DataName;
 use crate::label;
 
 /// The kind of the store resources. Their name is the project's.
@@ -45,7 +46,7 @@ pub struct ProjectRecord {
     pub home: String,
     pub standby: Option<StandbyWish>,
     /// The data for which the file asks for a standby, until a deploy has created that.
-    pub pending_standbys: Vec<String>,
+    pub pending_standbys: Vec<DataName>,
     /// The backup that `compose restore` has not finished writing, or an empty string.
     pub restoring: String,
     #[serde(with = "Since::<13>")]
@@ -87,7 +88,7 @@ pub struct Folder {
 pub struct StandbyWish {
     pub node: Option<NodeId>,
     pub settings: Settings,
-    pub excluded: Vec<String>,
+    pub excluded: Vec<DataName>,
 }
 
 /// The record that has to make room for a new one: the oldest, if possible without a wish.
@@ -184,13 +185,13 @@ mod tests {
             labels: [(label::SERVICE.name.to_owned(), "db".to_owned())].into(),
             has_outside_data: true,
         };
-        let (node, excluded) = (Some(NodeId::new(2)), vec!["shop_cache".to_owned()]);
+        let (node, excluded) = (Some(NodeId::new(2)), vec!["shop_cache".into()]);
         let record = ProjectRecord {
             removed: vec![service],
             folders: vec![Folder { node, path: "/shop".to_owned(), checksum: 7 }],
             home: "pi1".to_owned(),
             standby: Some(StandbyWish { node, settings: Settings::default(), excluded }),
-            pending_standbys: vec!["shop_data".to_owned()],
+            pending_standbys: vec!["shop_data".into()],
             restoring: "/backup".to_owned(),
             history: History::default(),
         };

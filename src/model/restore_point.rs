@@ -10,6 +10,8 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use skep_base::time::{Span, Wall};
 
+use crate::data_name::DataName;
+
 /// The most points. Beyond that, the oldest is removed.
 pub const POINTS_MAX: usize = 400;
 
@@ -31,7 +33,7 @@ pub struct Point {
     pub ended: Wall,
     pub reason: Reason,
     /// Its volumes and bind sources.
-    pub data: Vec<String>,
+    pub data: Vec<DataName>,
     /// The length of the undo log that leads to it.
     pub segments: u32,
     pub bytes: u64,

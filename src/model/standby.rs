@@ -3,16 +3,18 @@
 
 use serde::{Deserialize, Serialize};
 use skep_base::collections::BTreeMap;
+use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Wall};
 
 use super::engine::state::StandbyState;
-use super::local_data::overlaps;
 use super::restore_point::Reason;
 use super::service::Labels;
 use super::volume_copy::Stamp;
+use crate::data_name::DataName;
+use crate::problem::{self, Problem};
 
 /// The kind of the store resources that hold a [`Standby`]. Their name is the standby's id.
 pub const RESOURCE_KIND: &str = "volume-standby";
@@ -75,21 +77,22 @@ pub struct Standby {
     /// The epoch and log index at which the phase began, as in the id of a move.
     pub step: u64,
     /// The volume or bind source that the user named.
-    pub name: String,
+    pub name: DataName,
     /// The node that keeps the copy.
     pub node: NodeId,
     pub settings: Settings,
     pub copied: Copied,
     pub phase: Phase,
     /// Why the last promotion or restore failed.
-    pub error: String,
+    #[serde(with = "problem::as_text")]
+    pub error: Problem,
     /// The record comes from a [`ReportedCopy`]. No round runs until the user adds the standby
     /// again, because a worker must not choose the data that it receives.
     pub is_unconfirmed: bool,
     /// The group's volumes and bind sources that are not copied. After a promotion, services use
     /// what the standby's node has under these names.
     #[serde(with = "Since::<11>")]
-    pub excluded: Vec<String>,
+    pub excluded: Vec<DataName>,
     /// Of the promotion in progress.
     #[serde(with = "Since::<11>")]
     pub promotion: PromotionKind,
@@ -98,7 +101,7 @@ pub struct Standby {
     pub error_kind: Option<FailureKind>,
     /// The data of a project, whose groups the rounds copy too while they are on the holder.
     #[serde(with = "Since::<12>")]
-    pub wanted: Vec<String>,
+    pub wanted: Vec<DataName>,
 }
 
 crate::named_enum! {
@@ -146,11 +149,11 @@ pub enum PromotionKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportedCopy {
     pub id: u64,
-    pub name: String,
+    pub name: DataName,
     /// The source of its last round.
     pub holder: NodeId,
     /// With the stamps that they had on the holder.
-    pub data: BTreeMap<String, Stamp>,
+    pub data: BTreeMap<DataName, Stamp>,
     /// The step of the promotion that has taken its files.
     pub promotion: Option<u64>,
 }
@@ -161,7 +164,7 @@ pub struct Copied {
     /// The node on which services use the data.
     pub holder: NodeId,
     /// The volumes and bind sources, sorted.
-    pub data: Vec<String>,
+    pub data: Vec<DataName>,
     /// The image of each service. A task with another one waits for a restore point. The key
     /// [`POINT_REQUEST`](super::update_labels::POINT_REQUEST) has the values of that label.
     pub images: Labels,
@@ -232,15 +235,15 @@ pub struct Observed {
 pub enum StandbyCommand {
     /// Adds a standby, or changes the settings of an existing one.
     Add {
-        name: String,
+        name: DataName,
         node: Option<NodeId>,
         settings: Settings,
         /// Replaces [`Standby::excluded`].
         #[serde(with = "Since::<11>")]
-        excluded: Option<Vec<String>>,
+        excluded: Option<Vec<DataName>>,
         /// Extends [`Standby::wanted`].
         #[serde(with = "Since::<12>")]
-        wanted: Vec<String>,
+        wanted: Vec<DataName>,
     },
     Remove {
         id: u64,
@@ -261,7 +264,8 @@ pub enum StandbyCommand {
     },
     Abort {
         step: u64,
-        error: String,
+        #[serde(with = "problem::as_text")]
+        error: Problem,
         #[serde(with = "Advisory::<12>")]
         kind: FailureKind,
     },
@@ -277,8 +281,8 @@ pub enum StandbyCommand {
 pub struct NodeRequest {
     pub id: u64,
     pub step: u64,
-    pub name: String,
-    pub data: Vec<String>,
+    pub name: DataName,
+    pub data: Vec<DataName>,
     pub action: NodeAction,
     /// [`Summary::source_clock`] that the standby had stored after this leader's last round, or 0.
     pub last_change: u64,
@@ -422,13 +426,11 @@ pub struct Size {
 
 /// Why a service does not start on new data beside a copy from an earlier swarm, with the remedies.
 #[must_use]
-pub fn explain_detached(name: &str, node: &str) -> String {
-    format!(
-        "{node} has a standby copy of {} from an earlier swarm: use it with 'skep volume promote \
-         {arg}', or delete it with 'skep volume standby rm {arg}'",
-        super::volume::describe(name),
-        arg = super::volume::argument(name)
-    )
+pub fn explain_detached(name: &DataName, node: &str) -> Problem {
+    Problem::new(format!("{node} has a standby copy of {} from an earlier swarm", name.describe()))
+        .about(name)
+        .mention("use it with", format!("skep volume promote {}", name.argument()))
+        .mention(", or delete it with", format!("skep volume standby rm {}", name.argument()))
 }
 
 impl Default for Settings {
@@ -525,24 +527,24 @@ impl Phase {
 impl Standby {
     /// Whether the standby keeps files of this volume or bind source, and is not being removed.
     #[must_use]
-    pub fn covers(&self, name: &str) -> bool {
-        self.phase != Phase::Removing && self.copied.data.iter().any(|it| overlaps(it, name))
+    pub fn covers(&self, name: &DataName) -> bool {
+        self.phase != Phase::Removing && self.copied.data.iter().any(|it| it.overlaps(name))
     }
 
     /// The data from which the standby's groups are found.
     #[must_use]
-    pub fn named_data(&self) -> Vec<String> {
+    pub fn named_data(&self) -> Vec<DataName> {
         [&self.copied.data[..], &self.wanted].concat()
     }
 
     #[must_use]
-    pub fn excludes(&self, name: &str) -> bool {
-        self.excluded.iter().any(|it| super::local_data::contains(it, name))
+    pub fn excludes(&self, name: &DataName) -> bool {
+        self.excluded.iter().any(|it| it.contains(name))
     }
 
     /// Whether the standby has a complete copy of this volume or bind source.
     #[must_use]
-    pub fn can_replace(&self, name: &str) -> bool {
+    pub fn can_replace(&self, name: &DataName) -> bool {
         self.covers(name) && self.copied.freshness != Freshness::Incomplete
     }
 
@@ -567,7 +569,7 @@ impl Standby {
     }
 
     #[must_use]
-    pub const fn observed(&self) -> Observed {
+    pub fn observed(&self) -> Observed {
         Observed { step: self.step, has_failed: !self.error.is_empty() }
     }
 
@@ -587,12 +589,22 @@ impl Standby {
         }
     }
 
-    /// The payload of the store resource.
+    /// The payload of the store resource. An error with fields makes it need their
+    /// [level](problem::LEVEL).
     ///
     /// # Errors
     /// When the record is too large.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
-        wire::encode(Kind::STANDBY, VERSION, self, RECORD_BYTES_MAX)
+        let mut bytes = Vec::new();
+        wire::encode_for(
+            FEATURE_LEVEL,
+            Kind::STANDBY,
+            VERSION,
+            self,
+            RECORD_BYTES_MAX,
+            &mut bytes,
+        )?;
+        Ok(bytes)
     }
 
     /// # Errors

@@ -14,6 +14,7 @@ use super::service::{UpdateState, UpdateStatus};
 use super::standby::FailureKind;
 use super::task::{TaskState, TaskStatus};
 use super::volume_copy::Mismatch;
+use crate::data_name::DataName;
 
 /// How the status message of a node behind NAT begins.
 pub const OUTBOUND_ONLY: &str = "outbound-only";
@@ -103,7 +104,7 @@ pub enum Wait {
     Image,
     /// The claimed copy of a volume or bind source. `name` is empty if the status was truncated.
     Data {
-        name: String,
+        name: DataName,
         mismatch: Mismatch,
     },
     /// The end of a stop that a user has made on the node.
@@ -134,7 +135,7 @@ impl Wait {
             _ if cause.starts_with(" has a standby ") => Mismatch::Unconfirmed,
             _ => Mismatch::Outdated,
         };
-        Some(Self::Data { name, mismatch })
+        Some(Self::Data { name: name.into(), mismatch })
     }
 }
 
@@ -194,7 +195,8 @@ impl TaskStatus {
     }
 
     pub fn mark_unfit(&mut self) {
-        (self.message, self.err) = ("task rejected by constraint enforcer".into(), UNFIT.into());
+        "task rejected by constraint enforcer".clone_into(&mut self.message);
+        self.set_error(UNFIT.into());
     }
 }
 
@@ -206,11 +208,25 @@ impl engine::task::TaskStatus {
             && Wait::decode(&self.message, &self.err) == Some(Wait::Image)
     }
 
+    /// Whether a template in the task's spec, secrets or configs could not be expanded. The error
+    /// then quotes the template.
+    #[must_use]
+    pub fn has_template_error(&self) -> bool {
+        self.err.contains("expanding ") || self.err.contains("failed to expand ")
+    }
+
     /// As [`TaskStatus::awaits_data`].
     #[must_use]
     pub fn awaits_data(&self) -> bool {
         self.message == AWAITS_DATA
     }
+}
+
+/// The service that one of [`engine::diagnosis::Membership::service_warnings`] is about.
+#[must_use]
+pub fn warned_service(warning: &str) -> &str {
+    // The manager sends `service NAME: TEXT`.
+    warning.split([' ', ':']).nth(1).unwrap_or_default()
 }
 
 impl engine::node::Node {
@@ -268,13 +284,31 @@ mod tests {
             ("volume \"db\" on pi2 is not the copy that was last in use", "db", Mismatch::Outdated),
             ("bind source \"/trunc", "", Mismatch::Outdated),
         ] {
-            let wait = Wait::Data { name: name.to_owned(), mismatch };
+            let wait = Wait::Data { name: name.into(), mismatch };
             assert_eq!(status("waiting for its data", err).wait(), Some(wait));
         }
         assert_eq!(status("pulling the image", "").wait(), Some(Wait::Image));
         assert_eq!(status("preparing", "volume \"db\" is no longer on pi2").wait(), None);
         assert!(status("unhealthy", "").is_unhealthy());
         assert!(status("", "assigned node no longer meets constraints").is_unfit());
+    }
+
+    #[test]
+    fn template_errors_keep_their_released_encoding() {
+        for (err, expected) in [
+            ("expanding env failed: expanding \"A={{\": unclosed action", true),
+            ("expanding hostname failed: unclosed action", true),
+            ("failed to expand templated secret db: unclosed action", true),
+            ("task: non-zero exit (1)", false),
+        ] {
+            let status = engine::task::TaskStatus { err: err.to_owned(), ..<_>::default() };
+            assert_eq!(status.has_template_error(), expected, "{err}");
+        }
+    }
+
+    #[test]
+    fn a_service_warning_starts_with_its_service() {
+        assert_eq!(warned_service("service shop_db: it is held: deploy it"), "shop_db");
     }
 
     #[test]
@@ -297,9 +331,12 @@ mod tests {
     fn a_wait_decodes_with_any_name() {
         for name in ["db", "/a\" is no longer on \\", "/it's\t\r\n\u{7f}/a\u{308}ä"] {
             for mismatch in [Mismatch::Missing, Mismatch::Outdated, Mismatch::Unconfirmed] {
-                let wait = Wait::Data { name: name.to_owned(), mismatch };
+                let wait = Wait::Data { name: name.into(), mismatch };
                 assert_eq!(
-                    Wait::decode(wait.message(), &mismatch.explain(name, "pi2")),
+                    Wait::decode(
+                        wait.message(),
+                        &mismatch.explain(&name.into(), "pi2").to_string()
+                    ),
                     Some(wait)
                 );
             }

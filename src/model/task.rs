@@ -14,6 +14,7 @@ use super::object::Meta;
 use super::resource::Generic;
 use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
 use crate::label;
+use crate::problem::Problem;
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
@@ -315,6 +316,36 @@ pub struct TaskStatus {
     pub exit_code: Option<i32>,
     /// Host-mode ports, with the numbers that the node bound.
     pub ports: Vec<Port>,
+    /// The fields of `err`, if it has a remedy or mentions names.
+    #[serde(with = "Advisory::<13>")]
+    pub problem: Option<Problem>,
+}
+
+impl TaskStatus {
+    /// What went wrong. It has only a cause if the node or the leader runs an older release.
+    #[must_use]
+    pub fn error(&self) -> Problem {
+        Problem::from_text(&self.err, &self.problem)
+    }
+
+    /// Whether both differ at most in the fields of their error. A store below feature level 13
+    /// and a task record on disk lack those.
+    #[must_use]
+    pub fn equals_as_text(&self, other: &Self) -> bool {
+        let Self { state, timestamp, message, err, pid, exit_code, ports, problem: _ } = self;
+        *state == other.state
+            && *timestamp == other.timestamp
+            && *message == other.message
+            && *err == other.err
+            && *pid == other.pid
+            && *exit_code == other.exit_code
+            && *ports == other.ports
+    }
+
+    pub fn set_error(&mut self, problem: Problem) {
+        self.err = problem.to_string();
+        self.problem = problem.has_fields().then_some(problem);
+    }
 }
 
 #[cfg(test)]

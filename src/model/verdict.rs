@@ -82,6 +82,7 @@ impl engine::task::Task {
             pid: container_status.iter().all(|it| it.pid != 0).into(),
             exit_code: None,
             ports: Vec::new(),
+            problem: None,
         };
         if self.status.unhealthy {
             status.mark_unhealthy();

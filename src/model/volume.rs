@@ -7,6 +7,7 @@ use skep_base::id::{NodeId, TaskId};
 
 use super::service::Labels;
 use super::volume_copy::Stamp;
+use crate::data_name::DataName;
 
 /// The kind of the store resources that hold the claims. Their name is the volume's.
 pub const RESOURCE_KIND: &str = "volume";
@@ -33,30 +34,11 @@ pub fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether the name of a record is the path of a bind source.
-#[must_use]
-pub fn is_bind(name: &str) -> bool {
-    name.starts_with('/')
-}
-
-/// Names a volume or a bind source in a message.
-#[must_use]
-pub fn describe(name: &str) -> String {
-    format!("{} {name:?}", if is_bind(name) { "bind source" } else { "volume" })
-}
-
-/// The name as an argument of a command that a message suggests.
-#[must_use]
-pub fn argument(name: &str) -> String {
-    let is_plain = |it: char| it.is_alphanumeric() || "/._-+@:,=".contains(it);
-    name.chars().flat_map(|it| (!is_plain(it)).then_some('\\').into_iter().chain([it])).collect()
-}
-
 /// A named volume or a bind source, as its node reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeVolume {
     /// The volume's name, or the path.
-    pub name: String,
+    pub name: DataName,
     /// The result of [`is_node_local`] for its options.
     pub local: bool,
     #[serde(with = "Advisory::<7>")]
@@ -73,10 +55,10 @@ pub struct NodeVolume {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimCommand {
     /// Makes this node's copy the one that services use, and gives up the others.
-    Choose { name: String, node: NodeId },
+    Choose { name: DataName, node: NodeId },
     /// Sets the claim of a service, which need not exist yet, on a bind source. Without a node, it
     /// drops the claim. The node may create the path until a task has used it.
-    Bind { path: String, service: String, node: Option<NodeId> },
+    Bind { path: DataName, service: String, node: Option<NodeId> },
 }
 
 /// One service keeps its data in the volume on one node.

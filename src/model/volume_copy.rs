@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::Since;
 
-use crate::volume::argument;
+use crate::data_name::DataName;
+use crate::problem::Problem;
 
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;
@@ -40,10 +41,10 @@ impl Stamp {
     /// The stamp of a copy that a move publishes. The leader and the target both compute it. Each
     /// volume of the move needs its own ID, because a node reports removals by ID alone.
     #[must_use]
-    pub fn of_move(id: u64, volume: &str) -> Self {
+    pub fn of_move(id: u64, volume: &DataName) -> Self {
         // FNV-1a.
         let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-        let bytes = id.to_le_bytes().into_iter().chain(volume.bytes());
+        let bytes = id.to_le_bytes().into_iter().chain(volume.as_str().bytes());
         Self { id: bytes.fold(0xcbf2_9ce4_8422_2325, mix).max(1), generation: 0 }
     }
 }
@@ -73,7 +74,7 @@ pub struct ClaimedCopy {
 }
 
 /// The claims on one node, by volume name or bind source.
-pub type Claims = BTreeMap<String, ClaimedCopy>;
+pub type Claims = BTreeMap<DataName, ClaimedCopy>;
 
 /// Why a node's copy is not the claimed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,51 +135,52 @@ impl ClaimedCopy {
 impl Mismatch {
     /// As [`Self::explain`], but recommends the standby of missing data that has one.
     #[must_use]
-    pub fn explain_with(self, name: &str, node: &str, has_standby: bool) -> String {
+    pub fn explain_with(self, name: &DataName, node: &str, has_standby: bool) -> Problem {
         if self != Self::Missing || !has_standby {
             return self.explain(name, node);
         }
-        format!(
-            "{} is no longer on {node}: bring it back, or continue from its standby with 'skep \
-             volume promote {}'",
-            super::volume::describe(name),
-            argument(name)
+        Problem::new(format!("{} is no longer on {node}", name.describe())).about(name).mention(
+            "bring it back, or continue from its standby with",
+            format!("skep volume promote {}", name.argument()),
         )
     }
 
     /// The cause and the remedy, for a task's status. [`super::status`] decodes the cause.
     #[must_use]
-    pub fn explain(self, name: &str, node: &str) -> String {
-        match self {
-            Self::Missing if super::volume::is_bind(name) => format!(
-                "bind source {name:?} is no longer on {node}: bring it back, import a backup \
-                 with 'skep volume import {arg}', create it there to start empty, \
-                 or run 'skep volume release {arg}'",
-                arg = argument(name)
-            ),
-            Self::Missing => format!(
-                "volume {name:?} is no longer on {node}: import a backup with 'skep volume import \
-                 {name}', or run 'skep volume release {name}' to use another copy or an empty one. \
-                 If it had driver options, 'skep volume create' it with them instead"
-            ),
-            Self::Unconfirmed => format!(
+    pub fn explain(self, name: &DataName, node: &str) -> Problem {
+        let data = name.describe();
+        let command = |verb: &str| format!("skep volume {verb} {}", name.argument());
+        let problem = match self {
+            Self::Missing if name.is_bind() => {
+                Problem::new(format!("{data} is no longer on {node}"))
+                    .mention("bring it back, import a backup with", command("import"))
+                    .mention(", create it there to start empty, or run", command("release"))
+            }
+            Self::Missing => Problem::new(format!("{data} is no longer on {node}"))
+                .mention("import a backup with", command("import"))
+                .mention(", or run", command("release"))
+                .advise(" to use another copy or an empty one")
+                .mention(". If it had driver options,", "skep volume create")
+                .advise(" it with them instead"),
+            Self::Unconfirmed => Problem::new(format!(
                 "{name:?} has a standby that may have taken over, so {node} waits for a leader. \
                  The only manager waits up to a minute, and one of two for the standby's \
-                 --start-alone-after, by default 5m in a project. If the other managers are lost, \
-                 run 'skep takeover' on the remaining one"
-            ),
-            Self::Outdated => format!(
-                "{} on {node} is not the copy that was last in use, and may be older: \
-                 to use it anyway, run 'skep volume release --to {node} {arg}'",
-                super::volume::describe(name),
-                arg = argument(name)
-            ),
-        }
+                 --start-alone-after, by default 5m in a project."
+            ))
+            .separated_by(" ")
+            .mention("If the other managers are lost, run", "skep takeover")
+            .advise(" on the remaining one"),
+            Self::Outdated => Problem::new(format!(
+                "{data} on {node} is not the copy that was last in use, and may be older"
+            ))
+            .run("to use it anyway, run", command(&format!("release --to {node}"))),
+        };
+        problem.about(name)
     }
 }
 
 /// Adds the copy `found` of a volume to `removed`, after the user has removed or replaced it.
-pub fn record_removal(removed: &mut Vec<u64>, claims: &Claims, name: &str, found: Stamp) {
+pub fn record_removal(removed: &mut Vec<u64>, claims: &Claims, name: &DataName, found: Stamp) {
     // A released copy was superseded, so its removal must not satisfy the claim of an older store.
     if found.id != 0 && (found.generation == 0 || claims.contains_key(name)) {
         removed.retain(|id| *id != found.id);
@@ -226,8 +228,11 @@ mod tests {
     #[test]
     fn removing_one_volume_of_a_move_does_not_excuse_the_loss_of_another() {
         let claimed =
-            ClaimedCopy { stamp: Stamp::of_move(9, "db"), generation: 2, ..<_>::default() };
-        assert_eq!(claimed.check(None, &[Stamp::of_move(9, "uploads").id]), Err(Mismatch::Missing));
+            ClaimedCopy { stamp: Stamp::of_move(9, &"db".into()), generation: 2, ..<_>::default() };
+        assert_eq!(
+            claimed.check(None, &[Stamp::of_move(9, &"uploads".into()).id]),
+            Err(Mismatch::Missing)
+        );
         assert_eq!(
             claimed.stamp.id, 0x16b5_f8e4_b878_850e,
             "nodes of different releases must agree"
@@ -237,11 +242,12 @@ mod tests {
     #[test]
     fn removals_are_bounded_and_keep_the_claimed_copy() {
         let claimed = ClaimedCopy { stamp: stamp(7, 2), generation: 2, ..<_>::default() };
-        let (claims, mut removed) = (Claims::from([("db".to_owned(), claimed)]), Vec::new());
-        record_removal(&mut removed, &claims, "released", stamp(5, 1));
-        record_removal(&mut removed, &claims, "db", claimed.stamp);
+        let (claims, mut removed) = (Claims::from([("db".into(), claimed)]), Vec::new());
+        record_removal(&mut removed, &claims, &"released".into(), stamp(5, 1));
+        record_removal(&mut removed, &claims, &"db".into(), claimed.stamp);
         assert_eq!(removed, [7]);
-        (100..200).for_each(|id| record_removal(&mut removed, &claims, "new", stamp(id, 0)));
+        (100..200)
+            .for_each(|id| record_removal(&mut removed, &claims, &"new".into(), stamp(id, 0)));
         assert_eq!(removed, [7].into_iter().chain(136..200).collect::<Vec<_>>());
     }
 }

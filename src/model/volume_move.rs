@@ -1,8 +1,12 @@
 //! The stored record of a volume move. `logic::volume_moves` describes the protocol.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::NodeId;
+
+use crate::data_name::DataName;
+use crate::problem::{self, Problem};
 
 /// The kind of the store resources that hold a [`VolumeMove`]. Their name is the move's id.
 pub const RESOURCE_KIND: &str = "volume-move";
@@ -38,7 +42,7 @@ pub struct VolumeMove {
     /// Higher than the id of every earlier move of the cluster.
     pub id: u64,
     /// The requested volume, then those that must be on the same node.
-    pub volumes: Vec<String>,
+    pub volumes: Vec<DataName>,
     /// The services that mounted them when the move started.
     pub services: Vec<String>,
     /// The source node.
@@ -51,7 +55,8 @@ pub struct VolumeMove {
     pub to_name: String,
     pub phase: Phase,
     /// Why the move was aborted, or why a completed move kept the source's copy.
-    pub error: String,
+    #[serde(with = "problem::as_text")]
+    pub error: Problem,
 }
 
 crate::named_enum! {
@@ -77,11 +82,16 @@ crate::named_enum! {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveCommand {
     /// Starts a move. The leader chooses a node that is not given.
-    Start { volume: String, from: Option<NodeId>, to: Option<NodeId> },
+    Start { volume: DataName, from: Option<NodeId>, to: Option<NodeId> },
     /// The work of `phase` is done. Refused if the move is in another phase.
     Advance { id: u64, phase: Phase },
     /// The work of `phase` has failed. Refused if the move is in another phase.
-    Abort { id: u64, phase: Phase, error: String },
+    Abort {
+        id: u64,
+        phase: Phase,
+        #[serde(with = "problem::as_text")]
+        error: Problem,
+    },
     /// Aborts a move at the user's request, unless tasks may have started on the target.
     Cancel { id: u64 },
 }
@@ -109,14 +119,14 @@ impl Phase {
 impl VolumeMove {
     /// Whether the move includes this volume and [locks](Phase::locks_volumes) it.
     #[must_use]
-    pub fn locks(&self, volume: &str) -> bool {
+    pub fn locks(&self, volume: &DataName) -> bool {
         self.phase.locks_volumes() && self.covers(volume)
     }
 
     /// Whether the move copies this volume or host path.
     #[must_use]
-    pub fn covers(&self, name: &str) -> bool {
-        self.volumes.iter().any(|moved| super::local_data::contains(moved, name))
+    pub fn covers(&self, name: &DataName) -> bool {
+        self.volumes.iter().any(|moved| moved.contains(name))
     }
 
     /// The log index at which the move started.
@@ -127,21 +137,28 @@ impl VolumeMove {
 
     /// Says that one of the move's volumes is moving.
     #[must_use]
-    pub fn describe(&self, volume: &str) -> String {
-        format!(
-            "{} is moving from {} to {}",
-            super::volume::describe(volume),
-            self.from_name,
-            self.to_name
-        )
+    pub fn describe(&self, volume: &DataName) -> Problem {
+        let Self { from_name, to_name, .. } = self;
+        Problem::new(format!("{} is moving from {from_name} to {to_name}", volume.describe()))
+            .about(volume)
     }
 
-    /// The payload of the store resource.
+    /// The payload of the store resource. An error with fields makes it need their
+    /// [level](problem::LEVEL).
     ///
     /// # Errors
     /// When the record is too large.
     pub fn encode(&self) -> Result<Vec<u8>, WireError> {
-        wire::encode(Kind::VOLUME_MOVE, VERSION, self, RECORD_BYTES_MAX)
+        let mut bytes = Vec::new();
+        wire::encode_for(
+            FEATURE_LEVEL,
+            Kind::VOLUME_MOVE,
+            VERSION,
+            self,
+            RECORD_BYTES_MAX,
+            &mut bytes,
+        )?;
+        Ok(bytes)
     }
 
     /// Reads the payload of a store resource.

@@ -44,6 +44,8 @@ mod walk;
 
 use std::io;
 
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
 use skep_os::disk::is_full;
 
@@ -64,19 +66,19 @@ pub enum PassError {
     Connection(io::Error),
     /// The request may succeed later.
     #[error("{0}")]
-    Busy(String),
+    Busy(#[source] Problem),
     /// Repeating the request would fail again.
     #[error("{0}")]
-    Failed(String),
+    Failed(#[source] Problem),
     /// The same, for a cause that the leader may act on.
     #[error("{1}")]
-    FailedWith(FailureKind, String),
+    FailedWith(FailureKind, #[source] Problem),
 }
 
 impl PassError {
     /// The other side violated the protocol.
     pub fn protocol(what: &str) -> Self {
-        Self::Failed(format!("the other node sent {what}"))
+        Self::Failed(format!("the other node sent {what}").into())
     }
 
     /// An operation on the file at `path`, which is relative to the root, failed.
@@ -89,7 +91,28 @@ impl PassError {
     }
 
     /// A failure of this node's disk.
-    pub const fn of_disk(is_full: bool, text: String) -> Self {
-        if is_full { Self::FailedWith(FailureKind::OutOfSpace, text) } else { Self::Failed(text) }
+    pub fn of_disk(is_full: bool, problem: impl Into<Problem>) -> Self {
+        if is_full {
+            Self::FailedWith(FailureKind::OutOfSpace, problem.into())
+        } else {
+            Self::Failed(problem.into())
+        }
+    }
+
+    /// The message with its remedy and its names.
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        Problem::from_error(self)
+    }
+
+    /// Records the volumes and bind sources whose files the message may name.
+    #[must_use]
+    pub fn about_all<'a>(mut self, names: impl IntoIterator<Item = &'a DataName>) -> Self {
+        if let Self::Busy(problem) | Self::Failed(problem) | Self::FailedWith(_, problem) =
+            &mut self
+        {
+            *problem = std::mem::take(problem).about_all(names);
+        }
+        self
     }
 }

@@ -14,11 +14,13 @@
 //! messages follow a regular file until they cover its size. The source responds to each `Differs`,
 //! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
 //! The name of a [`FailureKind`](skep_model::standby::FailureKind) follows `Failed`. Older releases
-//! neither send nor read it.
+//! neither send nor read it. A frame has no feature level, so both messages have only the text of a
+//! problem.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use serde::{Deserialize, Serialize};
+use skep_model::data_name::DataName;
 use skep_model::restore_point::Point;
 use skep_model::service::Labels;
 use skep_model::standby::{NodeRequest, Round};
@@ -77,7 +79,7 @@ pub fn with_features(round: Round, features: &[u8]) -> Round {
 pub struct Request {
     /// Identifies the move. Later moves have higher IDs.
     pub id: u64,
-    pub volume: String,
+    pub volume: DataName,
     pub operation: Operation,
 }
 
@@ -266,8 +268,8 @@ impl<'a> Channel<'a> {
             self.flush()?;
         }
         match self.reader.read()? {
-            Message::Busy(reason) => Err(PassError::Busy(reason)),
-            Message::Failed(reason) => Err(PassError::Failed(reason)),
+            Message::Busy(reason) => Err(PassError::Busy(reason.into())),
+            Message::Failed(reason) => Err(PassError::Failed(reason.into())),
             message => Ok(message),
         }
     }

@@ -101,8 +101,9 @@ let need = if self.total > 0 { &format!("the volume needs {total} in total, and"
     }
 
     fn available(&self) -> Result<u64, PassError> {
-        let stat = rustix::fs::fstatvfs(self.disk)
-            .map_err(|error| PassError::Failed(format!("cannot read the free space: {error}")))?;
+        let stat = rustix::fs::fstatvfs(self.disk).map_err(|error| {
+            PassError::Failed(format!("cannot read the free space: {error}").into())
+        })?;
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(self.reserve))
     }
 }

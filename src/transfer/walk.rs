@@ -84,7 +84,7 @@ impl Walk {
     pub(super) fn enter(&mut self, name: Vec<u8>, file: File) -> Result<(), PassError> {
         if self.0.len() > DEPTH_MAX {
             let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
-            return Err(PassError::Failed(reason));
+            return Err(PassError::Failed(reason.into()));
         }
         if self.0.iter().map(|it| it.batch_bytes).sum::<usize>() > 2 * LISTING_BYTES_MAX {
             self.drop_outer_batches();

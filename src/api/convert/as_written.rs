@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use skep_logic::view::View;
 use skep_model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
+use skep_model::problem::Problem;
 
 /// The patch from `normalised` to `written`. Empty if the cluster cannot store one yet.
 pub(crate) fn record(
@@ -41,14 +42,14 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(normalised: T, record: &A
 }
 
 /// Extends the warnings about settings without effect if the cluster cannot store these settings.
-pub(crate) fn with_level_warning(view: &View, mut warnings: Vec<String>) -> Vec<String> {
+pub(crate) fn with_level_warning(view: &View, mut warnings: Vec<String>) -> Vec<Problem> {
     if !warnings.is_empty() && !is_stored(view) {
         warnings.push(format!(
             "settings without effect are not stored below feature level {AS_WRITTEN_LEVEL}: \
              upgrade all managers, then run 'skep upgrade --finalize'"
         ));
     }
-    warnings
+    warnings.into_iter().map(Problem::new).collect()
 }
 
 /// Whether the cluster's feature level allows it to store written values.

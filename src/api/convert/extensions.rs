@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use skep_model::data_name::DataName;
 use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::extensions::{PortExtensions, ServiceExtensions};
 use skep_model::engine::service::{self as json, PortConfig};
@@ -67,11 +68,11 @@ fn preserve_bind_claims(request: &mut json::ServiceSpec, current: &ServiceSpec) 
     if !DataLabels::read(&request.labels).binds.is_empty() {
         return;
     }
-    let is_mounted = |path: &String| {
+    let is_mounted = |path: &DataName| {
         container.mounts.iter().any(|mount| {
             let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
             let source = driver.and_then(|it| it.options.get("device")).unwrap_or(&mount.source);
-            source.starts_with('/') && clean_path(source) == *path
+            source.starts_with('/') && clean_path(source) == path.as_str()
         })
     };
     let binds = DataLabels::read(&current.labels).binds.into_iter().filter(is_mounted).collect();

@@ -152,7 +152,10 @@ mod tests {
             (secret(json!({"Name": "a", "Mode": 0o10000})), "mode 010000 is above 07777"),
         ] {
             let error = parse_secret(serde_json::from_value(reference).unwrap()).unwrap_err();
-            assert!(error.status == 400 && error.message.contains(expected), "{expected}: {error}");
+            assert!(
+                error.status == 400 && error.to_string().contains(expected),
+                "{expected}: {error}"
+            );
         }
     }
 }

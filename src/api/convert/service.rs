@@ -6,6 +6,7 @@ use skep_base::time::Wall;
 use skep_logic::view::View;
 use skep_model::engine::{Empty, Version, service as json};
 use skep_model::node::NodeState;
+use skep_model::problem::Details;
 use skep_model::protocol::route::Source;
 use skep_model::service::{
     Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
@@ -40,6 +41,7 @@ pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> js
         update_status: service.update_status.as_ref().map(update_status),
         service_status: None,
         warnings: Vec::new(),
+        details: Details::default(),
         job_status: service.job.map(|job| json::JobStatus {
             job_iteration: Version { index: job.iteration },
             last_execution: match job.last_execution {

@@ -6,6 +6,7 @@ use skep_model::engine::Driver;
 use skep_model::engine::container_spec::{ContainerSpec, Mount};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::NetworkAttachmentConfig;
+use skep_model::problem::Problem;
 use skep_model::service::cron_dialects;
 use skep_model::spec_check::ValidSpec;
 
@@ -25,7 +26,7 @@ const LOG_OPTIONS: [&str; 2] = ["max-file", "max-size"];
 pub fn parse(
     mut written: ServiceSpec,
     view: &View,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<ValidSpec, ApiError> {
     let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
     let normalised = service::normalised_spec(&spec);
@@ -41,8 +42,10 @@ pub fn parse(
     ineffective.extend(task_warnings(&written));
     warnings.extend(as_written::with_level_warning(view, ineffective));
     // A supported driver is always stored, even with options that have no effect.
-    warnings.extend(cron_dialects::warning(&written.schedule));
-    warnings.extend(written.task_template.log_driver.as_ref().and_then(log_options_warning));
+    warnings.extend(cron_dialects::warning(&written.schedule).map(Problem::new));
+    warnings.extend(
+        written.task_template.log_driver.as_ref().and_then(log_options_warning).map(Problem::new),
+    );
 
     let mut written = as_written::to_value(&written);
     if is_legacy {

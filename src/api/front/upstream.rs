@@ -125,7 +125,7 @@ pub(super) async fn connect(
 
 async fn connect_to_node(node: NodeId, shared: &Shared) -> Result<Async<UnixStream>, ApiError> {
     let connected = shared.api.engine.peers().connect_api(node).await;
-    connected.map_err(|error| unavailable(node, &error.message).with_code(error.code))
+    connected.map_err(|error| unavailable(node, &error.to_string()).with_code(error.code))
 }
 
 fn unavailable(node: NodeId, reason: &str) -> ApiError {

@@ -7,10 +7,12 @@ use skep_logic::command::Command;
 use skep_logic::command::CommandError;
 use skep_logic::view::View;
 use skep_logic::volume_usage::{self, VolumeCopy, problems};
+use skep_model::data_name::DataName;
 use skep_model::engine::state::CopyNodeState;
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
 use skep_model::node::{Availability, NodeState};
-use skep_model::volume::{ClaimCommand, is_bind};
+use skep_model::problem::Details;
+use skep_model::volume::ClaimCommand;
 use skep_model::volume_move::VolumeMove;
 
 use super::node;
@@ -26,14 +28,14 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let claimed = filters.boolean("claimed")?;
     let view = engine.view()?;
     let copies = volume_usage::copies(&view).into_iter().filter(|copy| {
-        filters.pattern("name", &copy.name)
+        filters.pattern("name", copy.name.as_str())
             && (filters.exact("node", &copy.node_name)
                 || filters.exact("node", &copy.node.to_string()))
             && filters.any("service", |service| copy.services.contains(service))
             && claimed.is_none_or(|claimed| claimed == copy.claimed)
     });
     let (binds, volumes) =
-        copies.map(|copy| to_json(copy, &view)).partition(|it| is_bind(&it.name));
+        copies.map(|copy| to_json(copy, &view)).partition(|it| it.name.is_bind());
     let not_reporting = view.nodes.iter().filter(|(node, _)| node.description.volumes.is_none());
     let not_reporting: Vec<_> =
         not_reporting.map(|(node, _)| node.description.hostname.as_str()).collect();
@@ -50,16 +52,17 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
         warnings: warning.into_iter().collect(),
         binds,
         standbys,
+        ..ClusterVolumeList::default()
     }))
 }
 
 /// `POST /skep/volumes/{name}/release`. The parameter `to` names the node whose copy is kept.
 pub(super) fn release(
     engine: &dyn Engine,
-    name: &str,
+    name: &DataName,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let name = name.to_owned();
+    let name = name.clone();
     let command = match find_node(engine, request.query.text("to"))? {
         Some(node) => Command::ClaimData(ClaimCommand::Choose { name, node }),
         None => Command::ReleaseVolume(name),
@@ -113,6 +116,7 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
     let claims = claims.filter(|it| it.provisional.is_none() || !is_absent);
     let is_moving = |it: &&VolumeMove| it.from == copy.node && it.locks(&copy.name);
     let moving_to = view.volume_moves.iter().find(is_moving).map(|it| it.to_name.clone());
+    let mut details = Details::default();
     ClusterVolume {
         remote: reported.is_some_and(|it| !it.local),
         claimed_by: claims.map(|it| it.service.clone()).collect(),
@@ -121,7 +125,8 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         released: record.is_released(copy.node),
         generation: reported.map_or(0, |it| it.stamp.generation),
         image_path: volume_usage::image_path(view, &copy.name),
-        problem: problems::of_copy(view, &copy.name, copy.node).unwrap_or_default(),
+        problem: details.record(problems::of_copy(view, &copy.name, copy.node).unwrap_or_default()),
+        details,
         moving_to: moving_to.unwrap_or_default(),
         name: copy.name,
         node_id: copy.node.to_string(),

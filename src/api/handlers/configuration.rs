@@ -3,8 +3,8 @@
 use std::io::{BufRead, BufReader, Read};
 
 use skep_daemon::engine::Engine;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::{Fingerprint, MergeRequest, MergeResponse};
-use skep_model::volume::is_bind;
 
 use crate::errors::ApiError;
 use crate::request::{ApiRequest, decode_json};
@@ -40,8 +40,8 @@ pub(super) fn set_baseline(
     Ok(Reply::empty(204))
 }
 
-fn bind_name(request: &ApiRequest<'_>) -> Result<String, ApiError> {
-    let name = Some(request.query.text("name")).filter(|name| is_bind(name));
-    name.map(str::to_owned)
+fn bind_name(request: &ApiRequest<'_>) -> Result<DataName, ApiError> {
+    Some(DataName::new(request.query.text("name")))
+        .filter(DataName::is_bind)
         .ok_or_else(|| ApiError::invalid("the parameter name needs an absolute path"))
 }

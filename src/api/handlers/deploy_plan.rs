@@ -9,10 +9,12 @@ use skep_daemon::engine::Engine;
 use skep_logic::data::Catalog;
 use skep_logic::data::deploy::{Planner, Statuses};
 use skep_logic::view::View;
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployRequest, DeployedService};
 use skep_model::engine::volume::DataStatus;
 use skep_model::network::PREDEFINED;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::ServiceSpec;
 
 use crate::convert;
@@ -46,7 +48,7 @@ pub(super) fn update_warnings(
     view: &View,
     old: &ServiceSpec,
     new: &ServiceSpec,
-) -> Vec<String> {
+) -> Vec<Problem> {
     let [before, after] =
         [old, new].map(|it| (it.mode, &it.task.container.mounts, &it.task.placement.constraints));
     if before == after {
@@ -64,7 +66,7 @@ fn with_planner<T>(
 ) -> T {
     let live = view.nodes.iter().filter(|(_, state)| *state != NodeState::Down);
     let nodes = RefCell::new(Vec::from_iter(live.map(|(node, _)| node.id)));
-    let inspect = |name: &str, with_version| {
+    let inspect = |name: &DataName, with_version| {
         let (executor, asked) = (smol::LocalExecutor::new(), nodes.take());
         let ask =
             |node| (node, executor.spawn(status(engine, view, node, name, [false, with_version])));
@@ -88,12 +90,12 @@ pub(super) async fn status(
     engine: &dyn Engine,
     view: &View,
     node: NodeId,
-    name: &str,
+    name: &DataName,
     [measure, with_version]: [bool; 2],
 ) -> io::Result<DataStatus> {
     if view.node != Some(node) {
         return engine.peers().data_status(node, name, measure, with_version, TIMEOUT).await;
     }
     let status = engine.volume_data().and_then(|data| data.status(name, measure, with_version));
-    status.map_err(|error| io::Error::other(error.message))
+    status.map_err(|error| io::Error::other(error.problem))
 }

@@ -2,6 +2,7 @@
 
 use skep_daemon::engine::Engine;
 use skep_logic::view::View;
+use skep_model::data_name::DataName;
 use skep_model::service::{MountKind, ServiceSpec};
 use skep_model::standby::{NodeAction, explain_detached};
 
@@ -16,13 +17,13 @@ pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
 
 /// `POST /skep/detached-copies?name=NAME` promotes a copy, or with `discard` deletes it.
 pub(super) fn change(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let name = request.query.text("name");
+    let name = DataName::new(request.query.text("name"));
     let action = match ["discard", "allowDamaged"].map(|it| request.query.flag(it)) {
         [true, _] => NodeAction::Discard,
         [false, true] => NodeAction::AcceptDamage,
         [false, false] => NodeAction::Publish,
     };
-    engine.volume_data()?.change_detached(name, action)?;
+    engine.volume_data()?.change_detached(&name, action)?;
     Ok(Reply::json(&name))
 }
 
@@ -35,6 +36,7 @@ pub(super) fn check_new_service(
 ) -> Result<(), ApiError> {
     for mount in &spec.task.container.mounts {
         if let MountKind::Volume { name, .. } = &mount.kind
+            && let name = &DataName::new(name)
             && view.nodes.iter().all(|(node, _)| node.volume(name).is_none())
             && let Ok(data) = engine.volume_data()
             && data.detached_copies().iter().any(|it| it.data.contains(name))

@@ -11,6 +11,8 @@ use skep_logic::project;
 use skep_logic::volume_usage::problems;
 use skep_model::engine::diagnosis::{Member, Membership};
 use skep_model::node::{Node, NodeState};
+use skep_model::problem::Details;
+use skep_model::problem::Problem;
 
 use crate::errors::ApiError;
 use crate::respond::Reply;
@@ -27,20 +29,24 @@ pub(super) fn probe(engine: &dyn Engine) -> Result<Reply, ApiError> {
 
 /// `GET /skep/check`. Without a quorum, lists the nodes in this manager's own copy of the state.
 pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
-    let unavailable = |text: &str| Err(ApiError::new(503, text));
     let local = match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => node,
         SwarmState::Active { .. } => {
-            return unavailable(
-                "This node is a worker. Run 'skep check --cluster' on a manager; 'skep info' \
-                 lists the managers and this node's warnings.",
-            );
+            let problem = Problem::new("This node is a worker.")
+                .separated_by(" ")
+                .mention("Run", "skep check --cluster")
+                .mention(" on a manager;", "skep info")
+                .advise(" lists the managers and this node's warnings.");
+            return Err(ApiError::new(503, problem));
         }
         SwarmState::Inactive => {
-            return unavailable(
-                "This node is not part of a swarm. Run 'skep check' to check this host, then \
-                 'skep init' or 'skep join'.",
-            );
+            let problem = Problem::new("This node is not part of a swarm.")
+                .separated_by(" ")
+                .mention("Run", "skep check")
+                .mention(" to check this host, then", "skep init")
+                .mention(" or", "skep join")
+                .advise(".");
+            return Err(ApiError::new(503, problem));
         }
         SwarmState::Locked => return Err(RequestError::Locked.into()),
     };
@@ -61,13 +67,15 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         version: node.description.engine_version.clone(),
         feature_level: node.feature_level(),
     };
+    let mut details = Details::default();
     Ok(Reply::json(&Membership {
         has_quorum,
         feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
         members: view.nodes.iter().map(member).collect(),
-        service_warnings: problems::lines(&view),
+        service_warnings: details.record_all(problems::lines(&view)),
         standbys: super::standby::all(engine, &view),
         projects: Catalog::with_view(&view, project::notices),
+        details,
     }))
 }
 

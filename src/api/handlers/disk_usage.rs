@@ -81,11 +81,12 @@ fn images(records: &[ImageRecord], containers: &[ContainerSummary]) -> (Vec<Imag
 /// that `prune` would keep for a service has one reference.
 fn volumes(engine: &dyn Engine) -> Result<Vec<Volume>, ApiError> {
     let usage = engine.volume_data()?.usage()?;
-    let unused = usage.iter().filter(|it| it.tasks == 0).map(|it| it.volume.name.clone());
+    let unused = usage.iter().filter(|it| it.tasks == 0).map(|it| it.volume.name.as_str().into());
     // Without a manager's response, `prune` removes nothing.
     let prunable = volume::unreferenced(engine, unused.collect()).unwrap_or_default();
     let volumes = usage.into_iter().map(|it| {
-        let ref_count = if prunable.contains(&it.volume.name) { 0 } else { int(it.tasks.max(1)) };
+        let ref_count =
+            if prunable.contains(it.volume.name.as_str()) { 0 } else { int(it.tasks.max(1)) };
         let usage_data = Some(UsageData { size: it.bytes.map_or(-1, int), ref_count });
         Volume { usage_data, ..volume::volume(it.volume) }
     });

@@ -8,6 +8,7 @@ use skep_logic::view::View;
 use skep_model::cluster::Cluster;
 use skep_model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
 use skep_model::node::{Node, NodeState};
+use skep_model::problem::Problem;
 
 use crate::errors::ApiError;
 
@@ -38,30 +39,31 @@ pub(super) fn resolve(
         check_reports(view, address, &engine.peers().probe_address(&nodes, address))
     });
     checked.map(Some).map_err(|reason| {
-        ApiError::invalid(format!("cannot use {address} as the floating IP: {reason}"))
+        ApiError::invalid(reason.prefixed(format!("cannot use {address} as the floating IP: ")))
     })
 }
 
 const REMEDY: &str = "choose an unused address on the nodes' LAN, outside the DHCP range";
 
 /// The checks that need no probe.
-fn check_address(view: &View, cluster: &Cluster, address: Ipv4Addr) -> Result<(), String> {
+fn check_address(view: &View, cluster: &Cluster, address: Ipv4Addr) -> Result<(), Problem> {
     if cluster.feature_level < LEVEL {
-        return Err(format!(
-            "it needs feature level {LEVEL}, but the swarm is at level {}: upgrade skep on all \
-             managers, then run 'skep upgrade --finalize'",
+        let cause = format!(
+            "it needs feature level {LEVEL}, but the swarm is at level {}",
             cluster.feature_level
-        ));
+        );
+        return Err(Problem::new(cause)
+            .run("upgrade skep on all managers, then run", "skep upgrade --finalize"));
     }
     if matches!(address.octets(), [0 | 127 | 224.., ..] | [169, 254, ..]) {
-        return Err(format!("it is not a routable unicast address; {REMEDY}"));
+        return Err(format!("it is not a routable unicast address; {REMEDY}").into());
     }
     if let Some(node) = node_at(view, address) {
-        return Err(format!("it is the address of node {}; {REMEDY}", node.display_name()));
+        return Err(format!("it is the address of node {}; {REMEDY}", node.display_name()).into());
     }
     let networks = view.networks.iter().map(|network| &network.subnet);
     match cluster.pools.iter().chain(networks).find(|subnet| subnet.contains(address)) {
-        Some(subnet) => Err(format!("the swarm uses {subnet} for its networks; {REMEDY}")),
+        Some(subnet) => Err(format!("the swarm uses {subnet} for its networks; {REMEDY}").into()),
         None => Ok(()),
     }
 }
@@ -70,11 +72,13 @@ fn check_reports(
     view: &View,
     address: Ipv4Addr,
     responses: &[(NodeId, Option<ProbeReport>)],
-) -> Result<FloatingIp, String> {
+) -> Result<FloatingIp, Problem> {
     let reports = || responses.iter().filter_map(|(_, report)| *report);
     for ProbeReport { subnet, usage, .. } in reports() {
         if address == subnet.base || u64::from(address.to_bits()) + 1 == subnet.end() {
-            return Err(format!("it is the network or broadcast address of {subnet}; {REMEDY}"));
+            return Err(
+                format!("it is the network or broadcast address of {subnet}; {REMEDY}").into()
+            );
         }
         let user = match usage {
             Usage::Unused => continue,
@@ -84,7 +88,7 @@ fn check_reports(
             Usage::Holder(holder) => format!("another skep cluster, on {holder}"),
             Usage::Host(mac) => format!("the host with MAC address {}", format_mac(mac)),
         };
-        return Err(format!("it is already in use by {user}; {REMEDY}"));
+        return Err(format!("it is already in use by {user}; {REMEDY}").into());
     }
     if let Some(report) = reports().min_by_key(|report| report.subnet.prefix) {
         return Ok(FloatingIp { address, subnet: report.subnet });
@@ -96,7 +100,7 @@ fn check_reports(
         [] => String::new(),
         names => format!(" (unreachable or not upgraded: {})", names.join(", ")),
     };
-    Err(format!("no node has an Ethernet or Wi-Fi interface on its subnet{note}; {REMEDY}"))
+    Err(format!("no node has an Ethernet or Wi-Fi interface on its subnet{note}; {REMEDY}").into())
 }
 
 /// The holder as `NAME (ADDRESS)`, or only its address if it advertises another one. Empty if no

@@ -273,7 +273,7 @@ pub(super) fn distribution(
         // skep's CLI reports the failure in its next request.
         if !request.is_from_skep() {
             let image = reference.with_default_tag();
-            api.failed_lookups.record(Instant::now(), image, error.message.clone());
+            api.failed_lookups.record(Instant::now(), image, error.to_string());
         }
     })?;
     Ok(Reply::json(&convert::image::distribution(&manifest)))
@@ -344,10 +344,10 @@ impl ProgressWriter<'_> {
         self.line(&ProgressMessage {
             error_detail: Some(ErrorDetail {
                 code: 0,
-                message: error.message.clone(),
+                message: error.to_string(),
                 skep_code: error.code.as_str().to_owned(),
             }),
-            error: error.message.clone(),
+            error: error.to_string(),
             ..ProgressMessage::default()
         });
         self.finish()

@@ -419,7 +419,7 @@ impl LogStream<'_> {
         }
         match self.engine.logs(node, request) {
             Ok(source) => self.open.push(OpenSource { node, tasks, source, next_line: None }),
-            Err(error) => self.record_failure(node, &tasks, &ApiError::from(error).message),
+            Err(error) => self.record_failure(node, &tasks, &ApiError::from(error).to_string()),
         }
     }
 
@@ -458,7 +458,7 @@ impl LogStream<'_> {
                     }
                     Err(error) => {
                         let OpenSource { node, tasks, .. } = self.open.swap_remove(at);
-                        self.record_failure(node, &tasks, &ApiError::from(error).message);
+                        self.record_failure(node, &tasks, &ApiError::from(error).to_string());
                         continue;
                     }
                 }
@@ -570,7 +570,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Options, String> {
-        options(&Query::parse(text).unwrap(), false).map_err(|error| error.message)
+        options(&Query::parse(text).unwrap(), false).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -9,6 +9,7 @@ use skep_model::engine::network as json;
 use skep_model::error_code::ErrorCode;
 use skep_model::event::Kind;
 use skep_model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
+use skep_model::problem::Problem;
 
 use super::prune::{self, PruneFilter};
 use crate::convert::as_written;
@@ -88,15 +89,14 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
     let (name, view) = (&spec.name, engine.view()?);
     if view.networks.iter().any(|network| network.name == *name) {
         let message = format!("network with name {name} already exists");
-        return Err(ApiError::new(409, message).with_code(ErrorCode::AlreadyExists));
+        return Err(ApiError::new(409, message).about(name).with_code(ErrorCode::AlreadyExists));
     }
     let ipam_warning = (!options.is_empty()).then(|| "IPAM options have no effect".to_owned());
     let mut warnings = as_written::with_level_warning(&view, Vec::from_iter(ipam_warning));
-    warnings.extend(ignored_options_warning(&spec));
-    warnings.extend(
-        has_ipv6.then(|| "containers have IPv4 only, so no IPv6 setting applies".to_owned()),
-    );
-    let warning = warnings.join("; ");
+    warnings.extend(ignored_options_warning(&spec).map(Problem::new));
+    warnings
+        .extend(has_ipv6.then(|| "containers have IPv4 only, so no IPv6 setting applies".into()));
+    let warning = Problem::join(warnings, "; ").to_string();
     let written = Written { options, is_bridge };
     spec.as_written = as_written::record(&view, &written, &Written::default());
     match engine.command(Command::CreateNetwork(Box::new(spec)))? {

@@ -7,10 +7,11 @@ use skep_daemon::engine::Engine;
 use skep_logic::command::Command;
 use skep_logic::view::View;
 use skep_logic::volume_usage;
+use skep_model::data_name::DataName;
 use skep_model::engine::node as json;
 use skep_model::engine::swarm::TlsInfo;
 use skep_model::node::{Availability, Node, NodeSpec, NodeState, Role};
-use skep_model::volume::{argument, describe, is_bind};
+use skep_model::problem::Problem;
 
 use crate::convert;
 use crate::errors::ApiError;
@@ -108,48 +109,68 @@ pub(super) fn remove(
 }
 
 /// One warning for each volume or bind source without which a service cannot run elsewhere.
-fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<String> {
+fn data_warnings(view: &View, node: &Node, is_drain: bool) -> Vec<Problem> {
     let host = &node.description.hostname;
+    let warning = |(service, name): (String, DataName)| {
+        let cause =
+            format!("service {service} will wait, because its {} is on {host}.", name.describe());
+        let remedy = data_remedy(view, node, is_drain, &service, &name);
+        Problem::new(cause).about(&service).about(&name).followed_by(" ", remedy).advise(".")
+    };
+    volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect()
+}
+
+/// How a service can continue whose data is on a node that is drained or removed.
+fn data_remedy(
+    view: &View,
+    node: &Node,
+    is_drain: bool,
+    service: &str,
+    name: &DataName,
+) -> Problem {
+    let (host, data) = (&node.description.hostname, name.argument());
+    if view.standbys.iter().any(|standby| standby.can_replace(name)) {
+        return Problem::default()
+            .mention("It continues on its standby after", format!("skep volume promote {data}"));
+    }
     let is_down =
         view.nodes.iter().any(|(it, state)| (it.id, *state) == (node.id, NodeState::Down));
     let when = if is_down { format!("once {host} is back, and after") } else { "after".to_owned() };
-    let resume = format!("It resumes {when} 'skep node update --availability active {host}'");
-    let warning = |(service, name): (String, String)| {
-        // An earlier deploy may have pinned the service instead of claiming the path.
-        let is_pinned =
-            is_bind(&name) && view.volumes.get(&name).is_none_or(|it| !it.is_claimed_on(node.id));
-        let remedy = match (is_pinned, is_drain) {
-            _ if view.standbys.iter().any(|it| it.can_replace(&name)) => {
-                format!(
-                    "It continues on its standby after 'skep volume promote {arg}'",
-                    arg = argument(&name)
-                )
-            }
-            (false, true) => format!(
-                "{resume}, or after 'skep node update --availability drain --move-volumes {host}'. \
-                 'skep volume release {arg}' lets the service start elsewhere without that data",
-                arg = argument(&name)
-            ),
-            (false, false) => format!(
-                "To keep the data, import an export of it on another node, and run 'skep volume \
-                 release --to NODE {arg}' (see 'skep help storage'). Otherwise 'skep volume release \
-                 {arg}' lets the service start elsewhere without that data",
-                arg = argument(&name)
-            ),
-            (true, _) => {
-                let resume = if is_drain { format!("{resume}. ") } else { String::new() };
-                format!(
-                    "{resume}To move the service, copy the files to another node, then run \
-                     'skep service rm {service}' and deploy there"
-                )
-            }
-        };
-        format!(
-            "service {service} will wait, because its {} is on {host}. {remedy}.",
-            describe(&name)
-        )
+    let resume = Problem::default().mention(
+        format!("It resumes {when}"),
+        format!("skep node update --availability active {host}"),
+    );
+    // An earlier deploy may have pinned the service instead of claiming the path.
+    let is_pinned =
+        name.is_bind() && view.volumes.get(name).is_none_or(|it| !it.is_claimed_on(node.id));
+    if is_pinned {
+        let start = if is_drain { resume.advise(". ") } else { Problem::default() };
+        return start
+            .mention(
+                "To move the service, copy the files to another node, then run",
+                format!("skep service rm {service}"),
+            )
+            .advise(" and deploy there");
+    }
+    let keep_data = if is_drain {
+        resume
+            .mention(
+                ", or after",
+                format!("skep node update --availability drain --move-volumes {host}"),
+            )
+            .advise(". ")
+    } else {
+        Problem::default()
+            .mention(
+                "To keep the data, import an export of it on another node, and run",
+                format!("skep volume release --to NODE {data}"),
+            )
+            .mention(" (see", "skep help storage")
+            .advise("). Otherwise ")
     };
-    volume_usage::pinned_to(view, node.id).into_iter().map(warning).collect()
+    keep_data
+        .mention("", format!("skep volume release {data}"))
+        .advise(" lets the service start elsewhere without that data")
 }
 
 /// Repeats a request that is refused with status 409 while a node is neither Ready nor Down, as after

@@ -13,6 +13,7 @@ use skep_model::engine::payload::{self as json, PayloadComparison};
 use skep_model::engine::{Created, Driver, Labels, Version};
 use skep_model::object::Meta;
 use skep_model::payload::PayloadKind;
+use skep_model::problem::Details;
 
 use crate::convert::as_written;
 use crate::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
@@ -87,7 +88,9 @@ pub(super) fn create(
     let command::Reply::Created { id } = engine.command(command)? else {
         return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
     };
-    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
+    let mut details = Details::default();
+    let warnings = details.record_all(warnings);
+    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings, details }))
 }
 
 /// `POST /secrets/{id}/update` and `POST /configs/{id}/update`. The request may omit the data.

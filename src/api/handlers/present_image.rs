@@ -15,6 +15,7 @@ use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::image::digest::Digest;
 use skep_model::image::reference::Reference;
 use skep_model::image::report::Distribution;
+use skep_model::problem::Problem;
 use skep_model::service::Service;
 
 use super::registry_auth;
@@ -151,9 +152,11 @@ fn replacement(
             return Ok((copy.image.digest, known.unwrap_or_else(|| platforms_of_copy(&copy))));
         }
         (Some(Err(error)), Some(_)) => {
-            (error.message, "try later, or accept this node's copy with '--pull never'")
+            (error.to_string(), "try later, or accept this node's copy with '--pull never'")
         }
-        (Some(Err(error)), None) => (error.message, "try later, or build or load it on this node"),
+        (Some(Err(error)), None) => {
+            (error.to_string(), "try later, or build or load it on this node")
+        }
         (None, None) => {
             ("this node has no other".to_owned(), "pull, build or load it on this node")
         }
@@ -232,12 +235,15 @@ pub(super) fn require(
     {
         return Ok(());
     }
-    let advice = if request.query.flag("registryFailed") {
-        "its registry failed or cannot be reached: fix the cause above, try later, or use"
+    let absent = |reason: &str| Problem::new(format!("no node has the image {tag}, and {reason}"));
+    Err(ApiError::not_found(if request.query.flag("registryFailed") {
+        absent("its registry failed or cannot be reached")
+            .mention("fix the cause above, try later, or use", "skep image load")
     } else {
-        "it was not pulled: correct its name, or use 'skep pull' or"
-    };
-    Err(ApiError::not_found(format!("no node has the image {tag}, and {advice} 'skep image load'")))
+        absent("it was not pulled")
+            .mention("correct its name, or use", "skep pull")
+            .mention(" or", "skep image load")
+    }))
 }
 
 /// The warning for a deploy that pins another image than the one loaded under the tag on this node.

@@ -7,12 +7,14 @@ use skep_logic::data::Catalog;
 use skep_logic::project::Project;
 use skep_logic::view::View;
 use skep_model::compose_labels;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::SavedService;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::task::Placement;
 use skep_model::label;
 use skep_model::label::RestoredTag;
+use skep_model::problem::Problem;
 use skep_model::project_record::RemovedService;
 use skep_model::service::Labels;
 use skep_model::update_labels::UpdateLabels;
@@ -122,15 +124,15 @@ pub(super) fn add_standby(
     let (view, name) = (engine.view()?, request.query.text("name"));
     let node = find_node(&view, &flags.node)?;
     let measure =
-        |id, name: &str| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
+        |id, name: &DataName| smol::block_on(status(engine, &view, id, name, [true, false])).ok();
     let (wish, requests) = with_project(&view, request, |project| {
         let wish = project.wish(&flags, node, &measure)?;
         let requests =
             project.standby_requests(&wish, (!request.query.flag("onlyGaps")).then_some(&flags));
         Ok((wish, requests))
     })
-    .map_err(|reason: String| {
-        ApiError::new(409, format!("cannot add a standby for project {name}: {reason}"))
+    .map_err(|reason: Problem| {
+        ApiError::new(409, reason.prefixed(format!("cannot add a standby for project {name}: ")))
     })?;
     let mut results = Vec::from_iter(requests.iter().map(|it| standby::send_request(engine, it)));
     // A request that has changed nothing leaves nothing for the cluster check to report.

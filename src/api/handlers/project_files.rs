@@ -5,6 +5,7 @@ use skep_daemon::engine::Engine;
 use skep_logic::command::Command;
 use skep_logic::view::View;
 use skep_model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
+use skep_model::problem::Problem;
 use skep_model::project_record::Folder;
 
 use crate::errors::ApiError;
@@ -23,14 +24,15 @@ pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply
             body: stored.payload.clone(),
         }),
         None if name.is_empty() => Ok(Reply::json(&names)),
-        None => Err(ApiError::not_found(format!(
-            "the managers have no files of project {name:?}{}: 'skep compose up' stores them",
-            if names.is_empty() {
-                String::new()
-            } else {
-                format!(", only of {}", names.join(", "))
+        None => {
+            let mut cause = format!("the managers have no files of project {name:?}");
+            if !names.is_empty() {
+                cause += &format!(", only of {}", names.join(", "));
             }
-        ))),
+            Err(ApiError::not_found(
+                Problem::new(cause).mention("", "skep compose up").advise(" stores them"),
+            ))
+        }
     }
 }
 
@@ -51,13 +53,11 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
         old if project.files.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),
         Some(old) if old.payload == payload => None,
         None if view.project_files.len() >= PROJECTS_MAX => {
-            return Err(ApiError::new(
-                409,
-                format!(
-                    "the managers keep the files of at most {PROJECTS_MAX} projects: delete some with \
-                 'skep compose checkout --forget PROJECT'"
-                ),
-            ));
+            let problem = Problem::new(format!(
+                "the managers keep the files of at most {PROJECTS_MAX} projects"
+            ))
+            .mention("delete some with", "skep compose checkout --forget PROJECT");
+            return Err(ApiError::new(409, problem));
         }
         _ => Some(Command::SetResource { kind: RESOURCE_KIND.to_owned(), name, payload }),
     };
@@ -74,7 +74,8 @@ fn record_folder(
     old: Option<&ProjectFiles>,
 ) -> Result<(), ApiError> {
     // The client may be on another machine.
-    let status = engine.volume_data().and_then(|it| it.status(&new.directory, false, false));
+    let status =
+        engine.volume_data().and_then(|it| it.status(&new.directory.as_str().into(), false, false));
     let own = view
         .nodes
         .iter()

@@ -15,6 +15,7 @@ use skep_model::engine::image::{AuthConfig, RegistryAuthResponse};
 use skep_model::engine::system::AuthResponse;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::reference::{Reference, registry_of};
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
 use skep_model::resource::Resource;
 use skep_model::security::registry_auth;
@@ -78,13 +79,13 @@ pub(super) fn write_service(
     view: &View,
     image: &str,
     write: Command,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<command::Reply, ApiError> {
     let Some(credentials) = from_header(request)? else {
         return Ok(engine.command(write)?);
     };
     let image = reference(image)?;
-    warnings.extend(store(engine, view, &image, credentials)?);
+    warnings.extend(store(engine, view, &image, credentials)?.into_iter().map(Problem::new));
     let result = engine.command(write);
     // Roll back only if the write was definitely rejected. After any other error it may still commit.
     if matches!(&result, Err(RequestError::Refused(error)) if *error != CommandError::Unavailable)

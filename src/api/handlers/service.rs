@@ -10,6 +10,7 @@ use skep_logic::volume_usage::{copy_choice_warning, problems, start_first_warnin
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
+use skep_model::problem::Details;
 use skep_model::service::{Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
@@ -40,7 +41,8 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let services: Vec<_> = services
         .map(|service| {
             let mut json = convert::service::service(service, &view, request.version);
-            json.warnings = problems.remove(json.spec.name.as_str()).unwrap_or_default();
+            let own = problems.remove(json.spec.name.as_str()).unwrap_or_default();
+            json.warnings = json.details.record_all(own);
             if with_status {
                 json.service_status = Some(convert::service::status(service, &view));
             }
@@ -58,7 +60,8 @@ pub(super) fn inspect(
 ) -> Result<Reply, ApiError> {
     let view = engine.view()?;
     let mut json = convert::service::service(lookup(&view, name_or_id)?, &view, request.version);
-    json.warnings = problems::by_service(&view).remove(json.spec.name.as_str()).unwrap_or_default();
+    let own = problems::by_service(&view).remove(json.spec.name.as_str()).unwrap_or_default();
+    json.warnings = json.details.record_all(own);
     if request.query.flag("insertDefaults") {
         convert::service::insert_defaults(&mut json.spec);
     }
@@ -87,7 +90,9 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let command = Command::CreateService { spec: Box::new(spec) };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
         command::Reply::Created { id } => {
-            Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings }))
+            let mut details = Details::default();
+            let warnings = details.record_all(warnings);
+            Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings, details }))
         }
         command::Reply::Done | command::Reply::View(_) => Err(unexpected_reply()),
     }
@@ -152,12 +157,18 @@ pub(super) fn update(
     }
     if service.spec.stopped && spec.as_ref().is_none_or(|it| it.as_spec().stopped) {
         let stack = label::STACK.get(&service.spec.labels).unwrap_or("PROJECT");
-        warnings.push(format!("the service stays stopped until 'skep compose -p {stack} start'"));
+        warnings.push(
+            format!("the service stays stopped until 'skep compose -p {stack} start'").into(),
+        );
     }
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        command::Reply::Done => Ok(Reply::json(&ServiceUpdateResponse { warnings })),
+        command::Reply::Done => {
+            let mut details = Details::default();
+            let warnings = details.record_all(warnings);
+            Ok(Reply::json(&ServiceUpdateResponse { warnings, details }))
+        }
         command::Reply::Created { .. } | command::Reply::View(_) => Err(unexpected_reply()),
     }
 }

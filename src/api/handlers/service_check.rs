@@ -9,6 +9,8 @@ use skep_logic::manager::preview;
 use skep_logic::view::View;
 use skep_logic::volume_usage::start_first_warning;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
+use skep_model::problem::Details;
+use skep_model::problem::Problem;
 
 use super::{present_image, service_data, service_image};
 use crate::Api;
@@ -31,7 +33,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     present_image::require(engine, http_request, &view, current, template)?;
     let is_explained = !warnings.is_empty();
     let passed_over = || present_image::loaded_image_warning(engine, template);
-    warnings.extend(kept.or_else(|| passed_over().filter(|_| !is_explained)));
+    warnings.extend(kept.or_else(|| passed_over().filter(|_| !is_explained)).map(Problem::new));
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?.into_spec();
     check_task_spec(&spec.task).map_err(ApiError::invalid)?;
     let mut update = spec.clone();
@@ -55,5 +57,14 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let nodes = nodes.iter().map(ToString::to_string).collect();
     let normalised_container = convert::container::task_spec(&spec.task).container_spec;
     let spec = convert::service::spec(&spec, http_request.version);
-    Ok(Reply::json(&ServiceCheck { spec, nodes, warnings, normalised_container, image_volumes }))
+    let mut details = Details::default();
+    let warnings = details.record_all(warnings);
+    Ok(Reply::json(&ServiceCheck {
+        spec,
+        nodes,
+        warnings,
+        normalised_container,
+        image_volumes,
+        details,
+    }))
 }

@@ -5,6 +5,7 @@ use skep_logic::view::View;
 use skep_logic::volume_usage::unclaimed_bind_warning;
 use skep_model::image::reference::Reference;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
 use skep_model::volume_copy::LEVEL;
@@ -21,7 +22,7 @@ pub(super) fn warnings(
     view: &View,
     current: Option<&ServiceSpec>,
     spec: &ServiceSpec,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<Problem>, ApiError> {
     let mut warnings = Vec::from_iter(unclaimed_bind_warning(current, spec));
     if !keeps_image_volumes(view, spec) || prevents_adoption(current, spec) {
         let paths = image_volumes(api, request, current, spec)?;
@@ -81,7 +82,7 @@ pub(super) fn image_volumes_warning(
     current: Option<&ServiceSpec>,
     spec: &ServiceSpec,
     paths: &[String],
-) -> Option<String> {
+) -> Option<Problem> {
     let image = Reference::parse(&spec.task.container.image).ok().filter(|_| !paths.is_empty())?;
     if spec.kind().is_one_off() {
         return None;
@@ -92,16 +93,24 @@ pub(super) fn image_volumes_warning(
              a volume at exactly that path",
             image.familiar_name(),
             paths.join(" and ")
-        ));
+        ).into());
     }
     let is_claimed = |path: &String| {
         let records = view.volumes.values().filter(|record| record.image_path == *path);
         records.flat_map(|it| &it.claims).any(|claim| claim.service == spec.name.as_str())
     };
     let path = paths.iter().find(|path| prevents_adoption(current, spec) && !is_claimed(path))?;
-    Some(format!(
-        "the next task of service {} starts with an empty {path}, and keeps it from then on: what \
-         the replicas stored there is in anonymous volumes, which 'skep volume ls' lists on their nodes",
-        spec.name
-    ))
+    let service = &spec.name;
+    let cause = format!(
+        "the next task of service {service} starts with an empty {path}, and keeps it from then on"
+    );
+    Some(
+        Problem::new(cause)
+            .about(service)
+            .mention(
+                "what the replicas stored there is in anonymous volumes, which",
+                "skep volume ls",
+            )
+            .advise(" lists on their nodes"),
+    )
 }

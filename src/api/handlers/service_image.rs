@@ -23,6 +23,7 @@ use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
 use skep_model::image::report::Distribution;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::Service;
 
 use crate::Api;
@@ -70,7 +71,7 @@ pub(super) fn resolve(
     view: &View,
     current: Option<&Service>,
     template: &mut TaskSpec,
-) -> Result<Vec<String>, ApiError> {
+) -> Result<Vec<Problem>, ApiError> {
     let image = template.container_spec.as_ref().map(|spec| Reference::parse(&spec.image));
     // Validation of the spec reports a missing or invalid image.
     let Some(Ok(requested)) = image else { return Ok(Vec::new()) };
@@ -88,7 +89,7 @@ pub(super) fn resolve(
         let Some(cause) = api.failed_lookups.take(Instant::now(), &requested) else {
             return Ok(warnings);
         };
-        warnings.push(format!("cannot resolve image {requested}: {cause}"));
+        warnings.push(format!("cannot resolve image {requested}: {cause}").into());
         Lookup::Failed
     };
     if requested.digest().is_some() {
@@ -98,21 +99,23 @@ pub(super) fn resolve(
         let outcome = use_loaded_image(engine, view, &requested, current, template)
             .unwrap_or_else(|| apply_fallback(engine, &requested, current, template));
         match outcome {
-            Outcome::Chosen { warning } => warnings.push(warning),
+            Outcome::Chosen { warning } => warnings.push(warning.into()),
             // Docker's client prints this by itself.
             Outcome::Unpinned if request.is_from_skep() => warnings.push(format!(
                 "Each node will access {requested} independently, possibly leading to different \
                  nodes running different versions of the image."
-            )),
+            ).into()),
             Outcome::Unpinned => {}
             Outcome::Refused { reason } => {
-                warnings.push(reason);
-                return Err(ApiError::new(503, warnings.join("\n")));
+                warnings.push(reason.into());
+                return Err(ApiError::new(503, Problem::join(warnings, "\n")));
             }
         }
     }
     if let Some(service) = current {
-        warnings.extend(force_update_if_image_changed(engine, view, service, template));
+        warnings.extend(
+            force_update_if_image_changed(engine, view, service, template).map(Problem::new),
+        );
     }
     Ok(warnings)
 }

@@ -12,16 +12,18 @@ use skep_logic::data::standby::lease::failover_obstacle;
 use skep_logic::data::standby::request::add_command;
 use skep_logic::standby::io::Status;
 use skep_logic::view::View;
+use skep_model::data_name::DataName;
 use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
 use skep_model::label;
 use skep_model::node::NodeState;
+use skep_model::problem::Details;
+use skep_model::problem::Problem;
 use skep_model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
     Settings, Standby, StandbyCommand, Summary,
 };
 use skep_model::status::CANCELLED;
-use skep_model::volume::describe;
 
 use super::deploy_plan::status;
 use super::{node, volume};
@@ -63,7 +65,7 @@ fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
     let convert = |record: &Standby| {
         let status = statuses.iter().find(|it| it.id == record.id).cloned();
         let status =
-            status.unwrap_or_else(|| Status { problem: problem.to_owned(), ..Status::default() });
+            status.unwrap_or_else(|| Status { problem: problem.into(), ..Status::default() });
         let mut standby = to_json(view, record, status);
         standby.age = standby.age.or_else(|| age_of_newest_point(engine, view, record));
         // A new leader takes some seconds to record the same.
@@ -107,13 +109,17 @@ pub(super) fn send_request(
     engine: &dyn Engine,
     request: &json::StandbyRequest,
 ) -> Result<(), ApiError> {
-    let refusal =
-        |reason| format!("cannot add a standby for {}: {reason}", describe(&request.name));
+    let refusal = |reason: Problem| {
+        reason
+            .prefixed(format!("cannot add a standby for {}: ", request.name.describe()))
+            .about(&request.name)
+    };
     node::retry_while_reconnecting(engine, &|view| {
         let node = Some(&request.node).filter(|it| !it.is_empty());
         let node = node.map(|it| node::lookup(view, it).map(|it| it.id)).transpose()?;
-        let measure =
-            |id, name: &str| smol::block_on(status(engine, view, id, name, [true, false])).ok();
+        let measure = |id, name: &DataName| {
+            smol::block_on(status(engine, view, id, name, [true, false])).ok()
+        };
         let command = Catalog::with_view(view, |it| add_command(it, request, node, &measure));
         send(engine, command.map_err(|reason| ApiError::new(409, refusal(reason)))?).map(drop)
     })
@@ -189,7 +195,7 @@ fn check_space(engine: &dyn Engine, view: &View, record: &Standby) -> Result<(),
 
 /// `GET /skep/restore-points?name=NAME`.
 pub(super) fn points(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&local_points(engine, request.query.text("name"))?))
+    Ok(Reply::json(&local_points(engine, &request.query.text("name").into())?))
 }
 
 /// `POST /skep/restore-points?name=NAME&point=NUMBER&into=VOLUME`. Responds when the volume exists.
@@ -198,18 +204,18 @@ pub(super) fn restore_into(
     engine: &dyn Engine,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let [name, point, into] = ["name", "point", "into"].map(|it| request.query.text(it));
+    let [name, into] = ["name", "into"].map(|key| DataName::new(request.query.text(key)));
     engine.volume_data()?.restore_into(
-        name,
-        number("point", point)?,
-        into,
+        &name,
+        number("point", request.query.text("point"))?,
+        &into,
         request.query.flag("allowDamaged"),
     )?;
-    engine.events().publish(Some(volume::event("create", into)));
+    engine.events().publish(Some(volume::event("create", &into)));
     Ok(Reply::json_with(201, &into))
 }
 
-fn local_points(engine: &dyn Engine, name: &str) -> Result<Vec<json::RestorePoint>, ApiError> {
+fn local_points(engine: &dyn Engine, name: &DataName) -> Result<Vec<json::RestorePoint>, ApiError> {
     let points = engine.volume_data()?.restore_points(name).into_iter();
     Ok(points
         .map(|it| json::RestorePoint {
@@ -230,12 +236,12 @@ fn number(what: &str, text: &str) -> Result<u64, ApiError> {
 pub(super) fn cancel_switchover(
     engine: &dyn Engine,
     view: &View,
-    name: &str,
+    name: &DataName,
 ) -> Option<Result<Reply, ApiError>> {
     let record = view.standbys.iter().find(|it| {
         it.covers(name) && matches!(it.phase, Phase::Verifying | Phase::Stopping(Goal::Switchover))
     })?;
-    let (error, kind) = (CANCELLED.to_owned(), FailureKind::Cancelled);
+    let (error, kind) = (CANCELLED.into(), FailureKind::Cancelled);
     Some(send(engine, StandbyCommand::Abort { step: record.step, error, kind }))
 }
 
@@ -246,9 +252,9 @@ fn send(engine: &dyn Engine, command: StandbyCommand) -> Result<Reply, ApiError>
         Err(RequestError::Refused(CommandError::Conflict(reason))) => {
             Err(ApiError::new(409, reason))
         }
-        Err(RequestError::Refused(CommandError::OutOfSequence)) => {
-            Err(ApiError::not_found("no such standby: see 'skep volume standby ls'"))
-        }
+        Err(RequestError::Refused(CommandError::OutOfSequence)) => Err(ApiError::not_found(
+            Problem::new("no such standby").run("see", "skep volume standby ls"),
+        )),
         Err(failure) => Err(failure.into()),
     }
 }
@@ -310,6 +316,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let obstacle =
         settings.failover_after.and(failover_obstacle(nodes, Some(record.copied.holder)));
     let summary = status.last_round.map(|it| it.1);
+    let mut details = Details::default();
     json::Standby {
         id: record.id.to_string(),
         step: record.step.to_string(),
@@ -348,11 +355,12 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         can_copy: status.can_copy,
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),
-        failover_obstacle: obstacle.unwrap_or_default().to_owned(),
+        failover_obstacle: details.record(obstacle.unwrap_or_default()),
         problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
-        problem: status.problem,
-        destination_problem: status.destination_problem,
+        problem: details.record(status.problem),
+        destination_problem: details.record(status.destination_problem),
         error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
-        error: record.error.clone(),
+        error: details.record(record.error.clone()),
+        details,
     }
 }

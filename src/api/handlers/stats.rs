@@ -94,7 +94,7 @@ impl Sampler {
             if disconnected.load(Ordering::Acquire) || self.api.stopping.load(Ordering::Acquire) {
                 return Ok(());
             }
-            sample = self.sample(Some(sample)).map_err(|error| io::Error::other(error.message))?;
+            sample = self.sample(Some(sample)).map_err(|error| io::Error::other(error.problem))?;
         }
     }
 }

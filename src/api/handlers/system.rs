@@ -16,6 +16,7 @@ use skep_model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
     SwarmInfo, SystemVersion,
 };
+use skep_model::problem::Details;
 use skep_model::protocol::peer::ManagerAddress;
 
 use super::container;
@@ -133,7 +134,8 @@ pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError
                 // There may be no leader. Still report the local information.
                 Err(failure) => {
                     info.swarm = local_swarm_info(engine, node)?;
-                    (info.swarm.control_available, info.swarm.error) = (true, failure.to_string());
+                    info.swarm.control_available = true;
+                    info.swarm.error = info.swarm.details.record(failure.problem());
                 }
             }
         }
@@ -217,7 +219,7 @@ fn count_containers(info: &mut Info, engine: &dyn Engine) {
                 containers.iter().filter(|it| it.pid.is_some()).count() as u64;
             info.containers_stopped = info.containers - info.containers_running;
         }
-        Err(error) => info.warnings.push(format!("WARNING: {}", error.message)),
+        Err(error) => info.warnings.push(format!("WARNING: {error}")),
     }
 }
 
@@ -269,6 +271,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         },
         remote_managers: managers,
         floating_ip_holder: String::new(),
+        details: Details::default(),
         cluster,
     }
 }

@@ -10,9 +10,11 @@ use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;
 use skep_logic::volume_usage;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume as json;
 use skep_model::event::{Event, Kind, Scope};
 use skep_model::local_volume::Volume;
+use skep_model::problem::Problem;
 use skep_model::volume::is_anonymous;
 
 use super::container;
@@ -52,7 +54,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
             && filters.labels("label", &volume.labels)
             && dangling
                 .as_ref()
-                .is_none_or(|(expected, unused)| *expected == unused.contains(&volume.name))
+                .is_none_or(|(expected, unused)| *expected == unused.contains(volume.name.as_str()))
     });
     let volumes = matching.map(volume).collect();
     Ok(Reply::json(&json::VolumeList { volumes, warnings }))
@@ -61,7 +63,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
 /// `GET /volumes/{name}`.
 pub(super) fn inspect(
     engine: &dyn Engine,
-    name: &str,
+    name: &DataName,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     Ok(Reply::json(&match find_volume(engine, name) {
@@ -82,7 +84,7 @@ pub(super) fn data_status(
         return Err(ApiError::invalid("the parameter name needs a volume or an absolute path"));
     }
     Ok(Reply::json(&engine.volume_data()?.status(
-        name,
+        &DataName::new(name),
         request.query.flag("size"),
         request.query.flag("version"),
     )?))
@@ -97,7 +99,7 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
             body.driver, body.driver
         )));
     }
-    let name = if body.name.is_empty() { random_name()? } else { body.name };
+    let name = DataName::new(if body.name.is_empty() { random_name()? } else { body.name });
     let is_new = find_volume(engine, &name).is_err();
     let created = engine.volume_create(&name, &body.labels, &body.driver_opts)?;
     engine.events().publish(is_new.then(|| event("create", &name)));
@@ -108,15 +110,19 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
 /// frozen source that a move has left behind is removed.
 pub(super) fn remove(
     engine: &dyn Engine,
-    name: &str,
+    name: &DataName,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    if name.contains('/') {
-        return Err(ApiError::invalid(format!(
-            "{name:?} is a path, and skep never deletes a bind source: delete the files yourself. \
-             'skep volume ls --binds' shows where they are in use, and other nodes keep old copies \
-             as NAME.replaced-DATE-N"
-        )));
+    if name.as_str().contains('/') {
+        let problem = Problem::new(format!(
+            "{name:?} is a path, and skep never deletes a bind source"
+        ))
+        .about(name)
+        .mention("delete the files yourself.", "skep volume ls --binds")
+        .advise(
+            " shows where they are in use, and other nodes keep old copies as NAME.replaced-DATE-N",
+        );
+        return Err(ApiError::invalid(problem));
     }
     let force = request.query.flag("force");
     let own = match find_volume(engine, name) {
@@ -139,15 +145,20 @@ pub(super) fn remove(
 }
 
 /// Fails if a container that can start again has the volume. A manager checks the services instead.
-fn check_containers(engine: &dyn Engine, name: &str) -> Result<(), ApiError> {
+fn check_containers(engine: &dyn Engine, name: &DataName) -> Result<(), ApiError> {
     let mut tasks =
         container::listed(&container::list_local(engine)?).into_iter().map(|it| it.task);
     let user = tasks.find(|it| {
-        it.container.is_some() && engine.container_details(it).volume_paths.contains_key(name)
+        it.container.is_some()
+            && engine.container_details(it).volume_paths.contains_key(name.as_str())
     });
-    user.map_or(Ok(()), |task| Err(ApiError::new(409, format!(
-        "remove {name}: volume is in use by container {}: remove it first, or stop it and run \
-         'skep volume rm --node self {name}'", task.display_name()))))
+    let Some(task) = user else { return Ok(()) };
+    let cause = format!("remove {name}: volume is in use by container {}", task.display_name());
+    let problem = Problem::new(cause).about(name).about(&task.service_name).mention(
+        "remove it first, or stop it and run",
+        format!("skep volume rm --node self {name}"),
+    );
+    Err(ApiError::new(409, problem))
 }
 
 /// `POST /volumes/prune`: removes the volumes that no container uses and no service refers to.
@@ -160,8 +171,11 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
     let mut candidates = BTreeSet::new();
     for volume in engine.volumes()? {
         let is_selected = filter.selects(&volume.labels, prune::timestamp(volume.created));
-        if is_selected && unused.contains(&volume.name) && (all || is_anonymous(&volume.name)) {
-            candidates.insert(volume.name);
+        if is_selected
+            && unused.contains(volume.name.as_str())
+            && (all || is_anonymous(&volume.name))
+        {
+            candidates.insert(DataName::new(volume.name));
         }
     }
     let candidates = unreferenced(engine, candidates).map_err(|cause| {
@@ -176,7 +190,7 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
         match destroy(engine, &name, true) {
             Ok(bytes) => {
                 report.space_reclaimed += bytes;
-                report.volumes_deleted.push(name);
+                report.volumes_deleted.push(name.to_string());
             }
             Err(error) => log::debug!("cannot prune volume {name}: {error}"),
         }
@@ -186,21 +200,21 @@ pub(super) fn prune(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Rep
 }
 
 /// Removes a volume and returns the number of bytes freed.
-fn destroy(engine: &dyn Engine, name: &str, even_if_frozen: bool) -> Result<u64, ApiError> {
+fn destroy(engine: &dyn Engine, name: &DataName, even_if_frozen: bool) -> Result<u64, ApiError> {
     let bytes = engine.volume_remove(name, even_if_frozen)?;
     engine.events().publish([event("destroy", name)]);
     Ok(bytes)
 }
 
-pub(super) fn event(action: &str, name: &str) -> Event {
-    Event::new(Kind::Volume, Scope::Local, action, name).with("driver", DRIVER)
+pub(super) fn event(action: &str, name: &DataName) -> Event {
+    Event::new(Kind::Volume, Scope::Local, action, name.as_str()).with("driver", DRIVER)
 }
 
 /// Those of this node's volumes that no service refers to.
 pub(super) fn unreferenced(
     engine: &dyn Engine,
-    names: BTreeSet<String>,
-) -> Result<BTreeSet<String>, RequestError> {
+    names: BTreeSet<DataName>,
+) -> Result<BTreeSet<DataName>, RequestError> {
     let referenced = match engine.swarm() {
         _ if names.is_empty() => return Ok(names),
         SwarmState::Inactive => return Ok(names),
@@ -221,11 +235,11 @@ fn random_name() -> Result<String, ApiError> {
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn find_volume(engine: &dyn Engine, name: &str) -> Result<Volume, ApiError> {
+fn find_volume(engine: &dyn Engine, name: &DataName) -> Result<Volume, ApiError> {
     let all = engine.volumes()?;
     all.into_iter()
-        .find(|volume| volume.name == name)
-        .ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")))
+        .find(|volume| volume.name == name.as_str())
+        .ok_or_else(|| ApiError::not_found(format!("get {name}: no such volume")).about(name))
 }
 
 pub(super) fn volume(volume: Volume) -> json::Volume {

@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use skep_archive::{ArchiveError, Backup, descriptor_path, find_directories};
 use skep_daemon::engine::Engine;
 use skep_daemon::engine::volumes::{Export, ImportMode};
+use skep_model::data_name::DataName;
 use skep_model::engine::project_backup::{MANIFEST, is_directory_name};
 use skep_model::engine::stream::{MULTIPLEXED_STREAM, StdStream};
 use skep_model::engine::volume::{EXPORT_FRAME_BYTES_MAX, EXPORT_SIZE_HEADER, EXPORT_SIZES_HEADER};
-use skep_model::volume::is_bind;
 use skep_model::volume_move::GROUP_MAX;
 
 use super::{container, volume};
@@ -34,10 +34,10 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// out the backups of projects that are inside a bind source.
 pub(super) fn export(
     api: &Arc<Api>,
-    name: &str,
+    name: &DataName,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let names = [name].into_iter().chain(request.query.all("with")).map(str::to_owned);
+    let names = [name.clone()].into_iter().chain(request.query.all("with").map(DataName::new));
     let names = Vec::from_iter(names);
     if names.len() > GROUP_MAX {
         return Err(ApiError::invalid(format!(
@@ -47,7 +47,7 @@ pub(super) fn export(
     let (mut sizes, export) = api.engine.volume_data()?.open(&names)?;
     let mut backups = vec![Vec::new(); names.len()];
     for (at, name) in names.iter().enumerate() {
-        if is_bind(name) && request.query.flag("withoutBackups") {
+        if name.is_bind() && request.query.flag("withoutBackups") {
             let root = export.root(at).map_err(io_error)?;
             let path = descriptor_path(&root);
             backups[at] = find_directories(&path, &[], is_directory_name);
@@ -65,15 +65,15 @@ pub(super) fn export(
             write: Box::new(|_| Ok(())),
         });
     }
-    let (api, name, pauses) = (Arc::clone(api), name.to_owned(), !request.query.flag("noPause"));
+    let (api, name, pauses) = (Arc::clone(api), name.clone(), !request.query.flag("noPause"));
     let copies = pauses && !request.query.flag("noCopy");
     let write = Box::new(move |out: &mut StreamWriter| {
         let engine = api.engine.as_ref();
         let Err(error) = write_export(engine, &names, &backups, export, pauses, copies, out) else {
             return Ok(());
         };
-        log::warn!("the export of volume {name} failed: {}", error.message);
-        let reason = error.message.as_bytes();
+        log::warn!("the export of volume {name} failed: {error}");
+        let reason = error.to_string().into_bytes();
         write_frame(out, StdStream::SystemError, &reason[..reason.len().min(4_096)])
     });
     Ok(Reply::Stream { content_type: MULTIPLEXED_STREAM, headers, write })
@@ -82,7 +82,7 @@ pub(super) fn export(
 /// `backups` has, for each name, the directories of backups that its archive leaves out.
 fn write_export<'a>(
     engine: &'a dyn Engine,
-    names: &[String],
+    names: &[DataName],
     backups: &[Vec<PathBuf>],
     mut export: Export<'a>,
     mut pauses: bool,
@@ -107,7 +107,10 @@ fn write_export<'a>(
     }
     let paused = pauses.then(|| data.pause_writers(names, &mut export));
     let paused = paused.transpose().map_err(|cause| {
-        ApiError::new(500, format!("{cause}; --no-pause exports without pausing the writers"))
+        ApiError::new(
+            500,
+            cause.problem.suffixed("; --no-pause exports without pausing the writers"),
+        )
     })?;
     export.check_unchanged()?;
     for id in paused.iter().flatten() {
@@ -132,13 +135,13 @@ fn write_export<'a>(
 fn write_archive(
     export: &Export<'_>,
     at: usize,
-    name: &str,
+    name: &DataName,
     backups: &[PathBuf],
     out: &mut StreamWriter,
 ) -> Result<Vec<u8>, ApiError> {
     let mut skipped = Vec::new();
     for directory in backups {
-        let path = Path::new(name).join(directory);
+        let path = Path::new(name.as_str()).join(directory);
         let notice = format!("The backup leaves out {path:?}: it is another backup.");
         write_frame(out, StdStream::Stderr, notice.as_bytes()).map_err(io_error)?;
         let entry = Path::new(".").join(directory);
@@ -146,7 +149,7 @@ fn write_archive(
     }
     let root = export.root(at).map_err(io_error)?;
     let is_file = root.metadata().map_err(io_error)?.is_file();
-    let entry = name.rsplit('/').next().filter(|_| is_file).unwrap_or(".");
+    let entry = name.as_str().rsplit('/').next().filter(|_| is_file).unwrap_or(".");
     let mut backup = Backup::new(root, entry.as_bytes(), skipped)?;
     let (mut chunk, mut renewed) = (Vec::new(), Instant::now());
     loop {
@@ -178,7 +181,7 @@ fn write_frame(out: &mut StreamWriter, stream: StdStream, payload: &[u8]) -> io:
 /// with 201 if it created the volume. `update` selects [`ImportMode::Update`].
 pub(super) fn import(
     engine: &dyn Engine,
-    name: &str,
+    name: &DataName,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let mode = match ["update", "replace"].map(|it| request.query.flag(it)) {
@@ -187,8 +190,12 @@ pub(super) fn import(
         _ => ImportMode::Create,
     };
     let is_new = engine.volume_data()?.import(name, request.body(), mode)?.map_err(|error| {
-        let ApiError { status, message, .. } = error.into();
-        ApiError::new(status, format!("nothing was imported into volume {name}: {message}"))
+        let ApiError { status, problem, .. } = error.into();
+        ApiError::new(
+            status,
+            problem.prefixed(format!("nothing was imported into volume {name}: ")),
+        )
+        .about(name)
     })?;
     engine.events().publish(is_new.then(|| volume::event("create", name)));
     Ok(Reply::empty(if is_new { 201 } else { 204 }))

@@ -9,8 +9,10 @@ use skep_daemon::engine::Engine;
 use skep_daemon::handle::SwarmState;
 use skep_logic::view::View;
 use skep_logic::volume_usage::{self, VolumeCopy, removal};
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::{STATUS_NODE, Volume};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
@@ -31,7 +33,7 @@ pub(super) fn applies(engine: &dyn Engine, request: &ApiRequest<'_>) -> bool {
 }
 
 /// The claimed copy, or else any. Finds none without a quorum.
-pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Option<Volume>, ApiError> {
+pub(super) fn inspect(engine: &dyn Engine, name: &DataName) -> Result<Option<Volume>, ApiError> {
     let Some(view) = engine.view_if_quorum()? else { return Ok(None) };
     let mut copies = ask_nodes(engine, &view, name);
     let is_released = |node| view.volumes.get(name).is_some_and(|it| it.is_released(node));
@@ -40,6 +42,7 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Option<Volume>,
     let Some((VolumeCopy { node_name: host, .. }, response)) = best else { return Ok(None) };
     let mut volume = response.map_err(|error| {
         ApiError::new(503, format!("get {name}: it is on {host}, which cannot be reached: {error}"))
+            .about(name)
     })?;
     volume.status.insert(STATUS_NODE.to_owned(), host);
     Ok(Some(volume))
@@ -48,13 +51,16 @@ pub(super) fn inspect(engine: &dyn Engine, name: &str) -> Result<Option<Volume>,
 /// Returns false if no other node has the volume.
 pub(super) fn remove(
     engine: &dyn Engine,
-    name: &str,
+    name: &DataName,
     has_own_copy: bool,
 ) -> Result<bool, ApiError> {
-    let refuse = |status, reason: String| ApiError::new(status, format!("remove {name}: {reason}"));
+    let refuse = |status, reason: Problem| {
+        ApiError::new(status, reason.prefixed(format!("remove {name}: "))).about(name)
+    };
     let view = engine.view_if_quorum()?.ok_or_else(|| {
-        let remedy = format!("remove this node's with 'skep volume rm --node self {name}'");
-        refuse(503, format!("the swarm has no leader, so other copies are unknown: {remedy}"))
+        let problem = Problem::new("the swarm has no leader, so other copies are unknown")
+            .run("remove this node's with", format!("skep volume rm --node self {name}"));
+        refuse(503, problem)
     })?;
     let others: Vec<_> =
         ask_nodes(engine, &view, name).into_iter().map(|(copy, it)| (copy, it.is_ok())).collect();
@@ -68,7 +74,12 @@ pub(super) fn remove(
     engine.peers().remove_volume(copy.node, name).map_err(|error| {
         let status = if error.kind() == io::ErrorKind::ResourceBusy { 409 } else { 503 };
         let remedy = "Repeat this command when the node is ready and no task uses the volume.";
-        ApiError::new(status, format!("{}: {error}\n{remedy}", copy.node_name))
+        ApiError::new(
+            status,
+            Problem::from_error(&error)
+                .prefixed(format!("{}: ", copy.node_name))
+                .suffixed(&format!("\n{remedy}")),
+        )
     })?;
     let is_reported = |view: &View| {
         view.nodes.iter().any(|(node, _)| node.id == copy.node && node.volume(name).is_some())
@@ -84,11 +95,11 @@ pub(super) fn remove(
 fn ask_nodes(
     engine: &dyn Engine,
     view: &View,
-    name: &str,
+    name: &DataName,
 ) -> Vec<(VolumeCopy, io::Result<Volume>)> {
     let mut found = Vec::new();
     let copies = volume_usage::copies(view).into_iter();
-    for copy in copies.filter(|it| it.name == name && Some(it.node) != view.node) {
+    for copy in copies.filter(|it| it.name == *name && Some(it.node) != view.node) {
         let response = match view.nodes.iter().find(|(node, _)| node.id == copy.node) {
             None => Err(io::Error::other("it was removed")),
             Some((_, NodeState::Down)) => Err(io::Error::other("it is down")),

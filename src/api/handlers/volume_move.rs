@@ -7,8 +7,10 @@ use skep_logic::command::CommandError;
 use skep_logic::view::View;
 use skep_logic::volume_moves;
 use skep_logic::volume_moves::io::Progress;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume as json;
-use skep_model::local_data::overlaps;
+use skep_model::problem::Details;
+use skep_model::problem::Problem;
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::node;
@@ -16,6 +18,8 @@ use crate::Api;
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
 use crate::respond::Reply;
+
+const LIST_COMMAND: &str = "skep volume move --list";
 
 /// `GET /skep/volume-moves`.
 pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
@@ -46,7 +50,7 @@ pub(super) fn start(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, Ap
 }
 
 /// `DELETE /skep/volume-moves/{volume}`.
-pub(super) fn cancel(engine: &dyn Engine, volume: &str) -> Result<Reply, ApiError> {
+pub(super) fn cancel(engine: &dyn Engine, volume: &DataName) -> Result<Reply, ApiError> {
     let view = engine.view()?;
     if let Some(reply) = super::standby::cancel_switchover(engine, &view, volume) {
         return reply;
@@ -62,19 +66,20 @@ fn send(engine: &dyn Engine, command: MoveCommand) -> Result<(), ApiError> {
         // The usual conversions would use Docker's gRPC messages.
         RequestError::Refused(CommandError::Conflict(reason)) => ApiError::new(409, reason),
         RequestError::Refused(CommandError::OutOfSequence) => {
-            ApiError::new(409, "the move has just ended: see 'skep volume move --list'")
+            ApiError::new(409, Problem::new("the move has just ended").run("see", LIST_COMMAND))
         }
         failure => failure.into(),
     })
 }
 
 /// A move names only the outermost of nested bind sources.
-fn includes(current: &VolumeMove, name: &str) -> bool {
-    current.volumes.iter().any(|it| overlaps(it, name))
+fn includes(current: &VolumeMove, name: &DataName) -> bool {
+    current.volumes.iter().any(|it| it.overlaps(name))
 }
 
-fn not_moving(volume: &str) -> ApiError {
-    ApiError::not_found(format!("volume {volume:?} is not moving: see 'skep volume move --list'"))
+fn not_moving(volume: &DataName) -> ApiError {
+    let problem = Problem::new(format!("volume {volume:?} is not moving")).about(volume);
+    ApiError::not_found(problem.run("see", LIST_COMMAND))
 }
 
 fn to_json(
@@ -85,6 +90,7 @@ fn to_json(
     let progress = progress.iter().find(|it| (it.0, it.1) == (current.id, current.phase));
     let progress = progress.map(|it| it.2.clone()).unwrap_or_default();
     let successors = volume_moves::successors(view, current);
+    let mut details = Details::default();
     json::VolumeMove {
         id: current.id,
         volumes: current.volumes.clone(),
@@ -94,9 +100,10 @@ fn to_json(
         phase: current.phase,
         bytes_done: progress.done,
         bytes_total: progress.total,
-        waiting: progress.waiting,
-        error: current.error.clone(),
+        waiting: details.record(progress.waiting),
+        error: details.record(current.error.clone()),
         starting: successors.starting.unwrap_or_default(),
-        task_error: successors.error.unwrap_or_default(),
+        task_error: details.record(successors.error.unwrap_or_default()),
+        details,
     }
 }

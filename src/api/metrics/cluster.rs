@@ -95,7 +95,11 @@ pub(super) fn write_standbys(out: &mut Exposition, standbys: &[Standby]) {
         let mut family = out.family(name, help);
         for (it, value) in standbys.iter().filter_map(|it| Some((it, value(it)?))) {
             family.sample(
-                &[("volume", &it.name), ("standby", &it.node_name), ("standby_id", &it.node_id)],
+                &[
+                    ("volume", it.name.as_str()),
+                    ("standby", &it.node_name),
+                    ("standby_id", &it.node_id),
+                ],
                 value,
             );
         }

@@ -43,7 +43,7 @@ fn collect(engine: &dyn Engine) -> String {
     let mut success = out.family("collector_success", "Whether a source of metrics responded.");
     for (collector, result) in [("swarm", swarm), ("proxy", proxy)] {
         if let Err(error) = &result {
-            log::debug!("cannot collect the {collector} metrics: {}", error.message);
+            log::debug!("cannot collect the {collector} metrics: {error}");
         }
         success.sample(&[("collector", collector)], u8::from(result.is_ok()));
     }

@@ -3,7 +3,7 @@
 //!
 //! The low byte of the version identifies the kind's layout. The high byte is the payload's feature
 //! level minus one ([`schema`]). An unknown kind, layout or level is an error, never skipped.
-//! Checksums, encryption and file I/O are in `host::disk`.
+//! Checksums, encryption and file I/O are in `skep_os::disk`.
 //!
 //! Invariant: [`split`] never reads past the given length, and [`Frame::decode`] rejects trailing
 //! bytes.

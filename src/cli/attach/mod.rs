@@ -4,6 +4,7 @@ pub(crate) mod exec;
 pub(crate) mod signals;
 
 use skep_model::engine::container::ContainerInspect;
+use skep_model::problem::Problem;
 
 use crate::args::container::Attach;
 use crate::args::exec::Exec;
@@ -29,7 +30,9 @@ pub(crate) fn follow(args: &Attach, hangup: Hangup, ctx: &mut Context) -> Result
     let ContainerInspect { id, state, config, .. } =
         ctx.client.get(&container_path(&args.container, "json"))?;
     if !state.running {
-        return Err(plain("cannot attach to a stopped container: use 'skep start --attach'"));
+        return Err(plain(
+            Problem::new("cannot attach to a stopped container").run("use", "skep start --attach"),
+        ));
     }
     // Without a terminal, the command may run under `nohup`.
     let hangup = if config.tty && args.sig_proxy != Some(false) { hangup } else { Hangup::Detach };

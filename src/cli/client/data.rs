@@ -2,11 +2,13 @@
 
 use skep_base::collections::BTreeMap;
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::swarm::Swarm;
 use skep_model::engine::volume::{DataStatus, EXPORT_SIZES_HEADER, FreeSpace};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 
 use super::nodes::{NodeClient, request_all};
 use super::{Client, Payload, encode};
@@ -19,7 +21,7 @@ const TIMEOUT_SECS: u64 = 8;
 pub(crate) type Status = Option<DataStatus>;
 
 /// The statuses by volume name or host path, and then by node ID.
-pub(crate) type Statuses = BTreeMap<String, BTreeMap<String, Status>>;
+pub(crate) type Statuses = BTreeMap<DataName, BTreeMap<String, Status>>;
 
 /// The cluster's feature level, which says whether claims cover binds and name a copy.
 pub(crate) fn feature_level(client: &Client) -> Result<u32, CliError> {
@@ -30,7 +32,7 @@ pub(crate) fn feature_level(client: &Client) -> Result<u32, CliError> {
 pub(crate) fn inspect(
     client: &Client,
     nodes: &[Node],
-    names: &[String],
+    names: &[DataName],
     measure: bool,
 ) -> Statuses {
     let unknown: BTreeMap<_, _> = nodes.iter().map(|node| (node.id.clone(), None)).collect();
@@ -53,9 +55,9 @@ pub(crate) fn inspect(
 }
 
 /// Stops at the first failure that is not about one path, so that a lost node costs one timeout.
-fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status> {
-    let request = |name: &String| {
-        let path = format!("/skep/data?name={}&size={measure}", encode(name));
+fn inspect_node(client: &Client, names: &[DataName], measure: bool) -> Vec<Status> {
+    let request = |name: &DataName| {
+        let path = format!("/skep/data?name={}&size={measure}", encode(name.as_str()));
         match client.get_within(&path, TIMEOUT_SECS) {
             Ok(status) => Some(Some(status)),
             Err(CliError::Daemon { status: 500, .. }) => Some(None),
@@ -67,11 +69,11 @@ fn inspect_node(client: &Client, names: &[String], measure: bool) -> Vec<Status>
 
 /// The request for the archives of a node's volumes and bind sources, which show one instant. They
 /// lack the backups of projects that are inside a bind source.
-pub(crate) fn export_path(names: &[String]) -> String {
-    let others = names.iter().skip(1).map(|it| format!("&with={}", encode(it)));
+pub(crate) fn export_path(names: &[DataName]) -> String {
+    let others = names.iter().skip(1).map(|it| format!("&with={}", encode(it.as_str())));
     format!(
         "/skep/volumes/{}/archive?withoutBackups=true{}",
-        encode(names.first().map_or("", |it| it)),
+        encode(names.first().map_or("", DataName::as_str)),
         String::from_iter(others)
     )
 }
@@ -79,8 +81,8 @@ pub(crate) fn export_path(names: &[String]) -> String {
 /// Adds the name of the node to its refusal, because a command may ask several nodes.
 fn from_node(host: &str, error: CliError) -> CliError {
     match error {
-        CliError::Daemon { status, code, message } => {
-            CliError::Daemon { status, code, message: format!("node {host}: {message}") }
+        CliError::Daemon { status, code, problem } => {
+            CliError::Daemon { status, code, problem: problem.prefixed(format!("node {host}: ")) }
         }
         error => error,
     }
@@ -90,7 +92,7 @@ fn from_node(host: &str, error: CliError) -> CliError {
 pub(crate) fn archive_sizes(
     node: &Client,
     host: &str,
-    names: &[String],
+    names: &[DataName],
 ) -> Result<Vec<u64>, CliError> {
     let path = export_path(names) + "&onlySizes=true&noPause=true";
     let response = node.stream("GET", &path, Payload::None).map_err(|it| from_node(host, it))?;
@@ -104,20 +106,24 @@ pub(crate) fn archive_sizes(
 pub(crate) fn check_space(
     node: &Client,
     host: &str,
-    needs: &[(String, u64)],
+    needs: &[(DataName, u64)],
 ) -> Result<Vec<DataStatus>, CliError> {
     let (mut statuses, mut totals) = (Vec::new(), BTreeMap::<u64, u64>::new());
     for (name, bytes) in needs {
-        let path = format!("/skep/data?name={}&size=true", encode(name));
+        let path = format!("/skep/data?name={}&size=true", encode(name.as_str()));
         let status: DataStatus = node.get(&path).map_err(|it| from_node(host, it))?;
         if let Some(FreeSpace { device, bytes: free }) = status.free_space {
             let total = totals.entry(device).or_default();
             *total = total.saturating_add(*bytes);
             if *total > free {
                 let [total, free] = [*total, free].map(human_size_3);
-                return Err(plain(format!(
-                    "the disk for {name} on {host} needs {total}, but has only {free} of space: free some"
-                )));
+                return Err(plain(
+                    Problem::new(format!(
+                        "the disk for {name} on {host} needs {total}, but has only {free} of \
+                         space: free some"
+                    ))
+                    .about(name),
+                ));
             }
         }
         statuses.push(status);
@@ -133,10 +139,12 @@ pub(crate) fn check_feature_level(client: &Client, spec: &ServiceSpec) -> Result
         || task.networks.iter().any(|it| !it.ipv4_address.is_empty())
         || task.container_spec.iter().any(|it| !it.network_mode.is_empty());
     if is_needed && feature_level(client)? < LEVEL {
-        return Err(CliError::Plain(format!(
-            "schedules, sidecars and fixed addresses need feature level {LEVEL}: upgrade the nodes, \
-             then run 'skep upgrade --finalize'"
-        )));
+        return Err(plain(
+            Problem::new(format!(
+                "schedules, sidecars and fixed addresses need feature level {LEVEL}"
+            ))
+            .run("upgrade the nodes, then run", "skep upgrade --finalize"),
+        ));
     }
     Ok(())
 }

@@ -87,7 +87,7 @@ mod tests {
             let wait = LeaderWait::default();
             wait.retry(earlier, &|| Ok(String::new())).unwrap();
             let failure =
-                Cell::new(Some(CliError::Daemon { status: 503, code, message: String::new() }));
+                Cell::new(Some(CliError::Daemon { status: 503, code, problem: "".into() }));
             let send = || failure.take().map_or(Ok(String::new()), Err);
             let result = wait.retry_until(Instant::now() + Duration::from_secs(secs), "/x", &send);
             assert_eq!(result.is_ok(), is_repeated, "{earlier}, {code:?}, {secs} s");

@@ -28,6 +28,7 @@ use skep_model::engine::reflect::Reflect;
 use skep_model::engine::system::Info;
 use skep_model::engine::task::LOCAL_VIEW_HEADER;
 use skep_model::error_code::{self, ErrorCode};
+use skep_model::problem::Problem;
 use skep_os::http_client::{self, SendError};
 pub(crate) use skep_os::http_client::{Body, encode};
 use ureq_proto::http::request::Builder;
@@ -36,7 +37,7 @@ use ureq_proto::http::{HeaderMap, Request};
 use self::leader_wait::LeaderWait;
 use self::ssh::Ssh;
 use self::ssh_target::SshTarget;
-use super::error::CliError;
+use super::error::{CliError, plain};
 use crate::json;
 
 /// The Engine API version that the client requests.
@@ -323,11 +324,14 @@ impl Response {
             return Ok(self);
         }
         let text = self.read_text()?;
-        let message = serde_json::from_slice::<ErrorBody>(text.as_bytes()).map(|body| body.message);
-        let message = message.unwrap_or(text).trim().to_owned();
+        let body = serde_json::from_slice::<ErrorBody>(text.as_bytes());
+        let problem =
+            body.map_or_else(|_not_json| Problem::new(text), |body| body.details.of(&body.message));
+        let problem =
+            if problem.has_fields() { problem } else { Problem::new(problem.cause.trim()) };
         let name = self.headers.get(error_code::HEADER).and_then(|it| it.to_str().ok());
-        let code = ErrorCode::decode(name.unwrap_or(""), &message);
-        Err(CliError::Daemon { status: self.status, code, message })
+        let code = ErrorCode::decode(name.unwrap_or(""), &problem.to_string());
+        Err(CliError::Daemon { status: self.status, code, problem })
     }
 
     pub(crate) fn text(self) -> Result<String, CliError> {
@@ -361,7 +365,7 @@ fn exchange(
     let head = head.method(method).uri(target).header("user-agent", agent);
     let mut send = |head, body: &mut dyn Read, name: &str| {
         http_client::send(&mut socket, head, body).map_err(|error| match error {
-            SendError::Invalid(text) => CliError::Plain(format!("cannot send {request}: {text}")),
+            SendError::Invalid(text) => plain(format!("cannot send {request}: {text}")),
             SendError::Source(source) => CliError::Source { source_name: name.to_owned(), source },
         })
     };

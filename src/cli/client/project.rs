@@ -2,6 +2,7 @@
 
 use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby::StandbyRequest;
+use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL;
 
 use super::data::feature_level;
@@ -28,9 +29,10 @@ impl ProjectClient {
     /// Fails unless the cluster keeps the records of projects.
     pub(crate) fn supported(self) -> Result<Self, CliError> {
         if feature_level(&self.client)? < LEVEL {
-            return Err(plain(format!(
-                "this command needs feature level {LEVEL}: see 'skep help upgrading'"
-            )));
+            return Err(plain(
+                Problem::new(format!("this command needs feature level {LEVEL}"))
+                    .run("see", "skep help upgrading"),
+            ));
         }
         Ok(self)
     }

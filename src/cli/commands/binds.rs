@@ -3,24 +3,25 @@
 use std::net::IpAddr;
 
 use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::volume::{ClusterVolumeList, DataStatus, ReplacedEdit};
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 use skep_model::service::HOST_GATEWAY;
-use skep_model::volume::is_bind;
 
 use super::standby::{node_id, normalize};
 use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::message::own_names;
 
 /// How long a node may take to list the edits that it has set aside.
 const STATUS_TIMEOUT_SECS: u64 = 10;
 
 /// Refuses the name of a missing volume if `./NAME` is a claimed bind.
-pub(super) fn check_not_meant(name: &str, listed: &ClusterVolumeList) -> Result<(), CliError> {
+pub(super) fn check_not_meant(name: &DataName, listed: &ClusterVolumeList) -> Result<(), CliError> {
     let path = normalize(&format!("./{name}"));
-    let exists = is_bind(name) || listed.volumes.iter().any(|it| it.name == name);
+    let exists = name.is_bind() || listed.volumes.iter().any(|it| it.name == *name);
     if !exists && listed.binds.iter().any(|it| it.name == path) {
         return Err(plain(format!(
             "there is no volume {name:?}: write ./{name} for the bind source in this directory"
@@ -31,7 +32,7 @@ pub(super) fn check_not_meant(name: &str, listed: &ClusterVolumeList) -> Result<
 
 /// Says which paths get another name when `data` goes to another node.
 pub(super) fn explain_renames(
-    data: &[String],
+    data: &[DataName],
     from: &str,
     to: &str,
     ctx: &mut Context,
@@ -46,43 +47,49 @@ pub(super) fn explain_renames(
 /// Names the edits that a node has set aside when it received `data`. `node` selects that node, and
 /// `to` is its name. The data has already moved, so a node that does not respond is only a warning.
 pub(super) fn report_replaced_edits(
-    data: &[String],
+    data: &[DataName],
     node: &str,
     to: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    for bind in data.iter().filter(|name| is_bind(name)) {
+    for bind in data.iter().filter(|name| name.is_bind()) {
         let warnings = match fetch_replaced_edits(bind, node, &ctx.client) {
             Ok(edits) => {
                 Vec::from_iter(edits.iter().map(|ReplacedEdit { path, new_path, .. }| {
-                    format!("WARNING: {to} had its own version of {path}, which is now {new_path}.")
+                    Problem::new(format!(
+                        "{to} had its own version of {path}, which is now {new_path}."
+                    ))
+                    .about_all([path, new_path])
                 }))
             }
-            Err(error) => vec![format!(
-                "WARNING: cannot ask {to} whether it has set edits in {bind} aside, so see the log \
-                 of its daemon: {error}"
-            )],
+            Err(error) => {
+                let request = format!(
+                    "cannot ask {to} whether it has set edits in {bind} aside, so see the log of \
+                     its daemon: "
+                );
+                vec![error.problem().prefixed(request).about(bind)]
+            }
         };
-        warnings.iter().try_for_each(|warning| ctx.print_error(&escape::single_line(warning)))?;
+        warnings.into_iter().try_for_each(|warning| ctx.warn(&warning.single_line()))?;
     }
     Ok(())
 }
 
 fn fetch_replaced_edits(
-    bind: &str,
+    bind: &DataName,
     node: &str,
     client: &Client,
 ) -> Result<Vec<ReplacedEdit>, CliError> {
     let target = client.on_node(&node_id(client, Some(node))?.unwrap_or_default());
-    let route = format!("/skep/data?name={}", encode(bind));
+    let route = format!("/skep/data?name={}", encode(bind.as_str()));
     Ok(target.get_within::<DataStatus>(&route, STATUS_TIMEOUT_SECS)?.replaced_edits)
 }
 
 /// Lists the paths within `data` that services write to, if there are any.
-pub(super) fn written(data: &[String], client: &Client) -> Result<Option<String>, CliError> {
+pub(super) fn written(data: &[DataName], client: &Client) -> Result<Option<String>, CliError> {
     let ClusterVolumeList { mut binds, .. } = client.get("/skep/volumes")?;
-    binds.retain(|bind| bind.written && data.iter().any(|root| contains(root, &bind.name)));
-    let paths = Vec::from_iter(binds.iter().map(|it| escape::single_line(&it.name))).join(", ");
+    binds.retain(|bind| bind.written && data.iter().any(|root| root.contains(&bind.name)));
+    let paths = escape::single_line(&own_names(binds.iter().map(|bind| &bind.name))).into_owned();
     Ok(Some(paths).filter(|it| !it.is_empty()))
 }
 

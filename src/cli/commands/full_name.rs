@@ -1,7 +1,7 @@
 //! Suggests an object's name in the cluster to a user who has typed the one in the Compose file.
 
 use skep_compose::load::Need;
-use skep_model::volume::argument;
+use skep_model::problem::argument;
 
 use crate::args::argv::Invocation;
 use crate::client::{Client, encode};

@@ -119,9 +119,8 @@ fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> 
     match ctx.client.post_empty(&format!("/swarm/leave?force={}", u8::from(force))) {
         Ok(_) => Ok(true),
         Err(error) if error.code() == ErrorCode::NotInSwarm => Ok(true),
-        Err(CliError::Daemon { code: ErrorCode::NeedsForce, message, .. }) if !force => {
-            Ok(confirm(ctx, &format!("WARNING! {}", message.trim_end()))?
-                && leave(true, root, ctx)?)
+        Err(CliError::Daemon { code: ErrorCode::NeedsForce, problem, .. }) if !force => {
+            Ok(confirm(ctx, &format!("WARNING! {problem}"))? && leave(true, root, ctx)?)
         }
         // Only a daemon can stop running tasks, so a stopped one is fine only outside a swarm.
         Err(CliError::NotRunning { .. }) if !root.join("node/identity").exists() => Ok(true),

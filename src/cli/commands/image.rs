@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Read};
 use skep_base::duration::human_duration;
 use skep_base::units::{human_size, human_size_3};
 use skep_model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
+use skep_model::problem::Problem;
 
 use super::{image_history, image_save};
 use crate::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Rm, Tag};
@@ -185,10 +186,10 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
                 let deletions: Vec<ImageDelete> = json::decode(&text)?;
                 print_deletions(ctx, &deletions)?;
             }
-            Err(error) => errors.push(error.to_string()),
+            Err(error) => errors.push(error.problem()),
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }
 
 fn print_deletions(ctx: &mut Context, deletions: &[ImageDelete]) -> Result<(), CliError> {

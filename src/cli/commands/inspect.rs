@@ -57,8 +57,8 @@ pub(crate) fn any(args: &InspectAny, ctx: &mut Context) -> Result<(), CliError> 
                 ctx.print(&format::inspect(it.template, &[json], template)?)?;
             }
             Ok(Some((_, json))) => found.push(json),
-            Ok(None) => errors.push(format!("Error: No such {kind}: {name}")),
-            Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
+            Ok(None) => errors.push(format!("Error: No such {kind}: {name}").into()),
+            Err(error @ CliError::Daemon { .. }) => errors.push(error.problem()),
             Err(error) => return Err(error),
         }
     }

@@ -3,6 +3,7 @@
 use skep_model::engine::network::{
     Ipam, IpamConfig, NetworkCreate, NetworkCreated, NetworkResource, NetworksPruneReport,
 };
+use skep_model::problem::Problem;
 
 use crate::args::network::{Create, Inspect, Ls, NetworkCommand, Prune, Rm};
 use crate::client::encode;
@@ -97,10 +98,10 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// The message for a daemon error about a network. Other errors are propagated.
-fn error_message(error: CliError, name: &str) -> Result<String, CliError> {
+fn error_message(error: CliError, name: &str) -> Result<Problem, CliError> {
     match error {
-        error if error.is_not_found() => Ok(format!("Error: No such network: {name}")),
-        error @ CliError::Daemon { .. } => Ok(error.to_string()),
+        error if error.is_not_found() => Ok(format!("Error: No such network: {name}").into()),
+        error @ CliError::Daemon { .. } => Ok(error.problem()),
         error => Err(error),
     }
 }
@@ -163,5 +164,5 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) => errors.push(error_message(error, name)?),
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }

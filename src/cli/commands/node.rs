@@ -9,6 +9,7 @@ use skep_model::engine::node::{Node, NodeSpec};
 use skep_model::engine::swarm::TlsInfo;
 use skep_model::engine::system::SwarmInfo;
 use skep_model::engine::task::{LocalTasks, Task};
+use skep_model::problem::Problem;
 
 use super::managers::RoleChange;
 use super::service::flags::labels;
@@ -100,11 +101,11 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
                 print_warnings(&response)?;
                 ctx.print_line(name)?;
             }
-            Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
+            Err(error @ CliError::Daemon { .. }) => errors.push(error.problem()),
             Err(error) => return Err(error),
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }
 
 fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {

@@ -183,8 +183,8 @@ fn remove(ctx: &mut Context, kind: PayloadKind, names: &[String]) -> Result<(), 
     for name in names {
         match ctx.client.delete(&path(kind, name)) {
             Ok(_) => ctx.print_line(name)?,
-            Err(error) if error.is_not_found() => errors.push(not_found_message(kind, name)),
-            Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
+            Err(error) if error.is_not_found() => errors.push(not_found_message(kind, name).into()),
+            Err(error @ CliError::Daemon { .. }) => errors.push(error.problem()),
             Err(error) => return Err(error),
         }
     }

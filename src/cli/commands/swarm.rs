@@ -324,15 +324,22 @@ pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
                 Err(other) if other.code() == ErrorCode::NotManager => true,
                 Err(_) if swarm.error.is_empty() => return Err(error),
                 // This names the unreachable managers, and `takeover`.
-                Err(_) => return Err(error.with_suffix(&format!("\n{}", swarm.error))),
+                Err(_) => {
+                    let outage = swarm.details.of(&swarm.error);
+                    return Err(error.map_problem(|problem| problem.followed_by("\n", outage)));
+                }
             };
         if !is_demoted && swarm.managers > 1 {
             // Docker's text names only `--force`, which can cost the quorum.
-            return Err(error.with_suffix(&format!(
-                "\nTo retire this node, first run 'skep node update --availability drain \
-                 --move-volumes {0}' and 'skep node demote {0}'.",
-                swarm.node_id
-            )));
+            let node = &swarm.node_id;
+            let drain = format!("skep node update --availability drain --move-volumes {node}");
+            return Err(error.map_problem(|problem| {
+                problem
+                    .next_remedy("\n")
+                    .mention("To retire this node, first run", drain)
+                    .mention(" and", format!("skep node demote {node}"))
+                    .advise(".")
+            }));
         } else if !is_demoted || start.elapsed() > DEMOTION_TIMEOUT {
             return Err(error);
         }

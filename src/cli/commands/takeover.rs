@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
 use skep_model::engine::service::Service;
 use skep_model::engine::swarm::InitRequest;
+use skep_model::problem::Problem;
 
 use super::{backup, binds, node, standby};
 use crate::args::backup::Takeover;
@@ -42,33 +44,39 @@ pub(crate) fn run(args: &Takeover, ctx: &mut Context) -> Result<(), CliError> {
     }
     let mut failures = Vec::new();
     for Promotion { id, data, node_id, node_name, .. } in &plan.promotions {
-        let names = data.join(", ");
+        let names = DataName::join(data, ", ");
         match standby::promote_after_loss(id, args.allow_damaged, ctx)? {
             None => {
                 ctx.print_line(&format!("{names} is now on {node_name}."))?;
                 binds::report_replaced_edits(data, node_id, node_name, ctx)?;
             }
-            Some(cause) => failures.push(format!("{names} was not promoted: {cause}")),
+            Some(cause) => failures.push(cause.prefixed(format!("{names} was not promoted: "))),
         }
     }
     if failures.is_empty() {
         failures = wait_for_services(&plan, ctx)?;
     }
     failures.extend(plan.stranded.iter().map(|it| {
-        format!(
+        let cause = format!(
             "{} cannot start without {}. An earlier move may have left old files on this node, \
-             also as NAME.replaced-DATE-N: see 'skep help dead-node'",
+             also as NAME.replaced-DATE-N",
             it.services.join(", "),
             it.name
-        )
+        );
+        Problem::new(cause).run("see", "skep help dead-node")
     }));
     tag_images(&ctx.client)?;
     print_next_steps(&plan, shown.needs_restore, ctx)?;
     if failures.is_empty() {
         return Ok(());
     }
-    let lines = Vec::from_iter(failures.iter().map(|it| escape::single_line(it))).join("\n");
-    Err(plain(format!("{lines}\nFix the cause, and run 'skep takeover' again.")))
+    let lines = Problem::join(failures.into_iter().map(Problem::single_line), "\n");
+    Err(plain(
+        lines
+            .next_remedy("\n")
+            .mention("Fix the cause, and run", "skep takeover")
+            .advise(" again."),
+    ))
 }
 
 fn send(client: &Client, path: &str, mut snapshot: &[u8]) -> Result<String, CliError> {
@@ -119,7 +127,10 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
                 age::describe(time)
             ),
         };
-        lines.push(format!("{} continues from the copy on {node_name}. {state}", data.join(", ")));
+        lines.push(format!(
+            "{} continues from the copy on {node_name}. {state}",
+            DataName::join(data, ", ")
+        ));
         lines.extend(excluded.iter().map(|it| format!("That copy leaves out {it}.")));
         lines.extend(architecture::warning(
             Machine { name: &promotion.holder_name, architecture: &promotion.holder_architecture },
@@ -158,7 +169,7 @@ fn become_leader(plan: &TakeoverPlan, snapshot: &[u8], ctx: &mut Context) -> Res
 }
 
 /// Returns the errors of the services that should have started, but have not.
-fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<String>, CliError> {
+fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Problem>, CliError> {
     let poller = Poller::every(POLL_INTERVAL).with_timeout(START_TIMEOUT);
     let mut services: Vec<Service> = ctx.client.get("/services")?;
     services.retain(|service| {
@@ -172,9 +183,10 @@ fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Strin
         let has_survived = |node: &str| plan.lost.iter().all(|it| it.id != node);
         let waiting = Vec::from_iter(services.iter().filter_map(|service| {
             let error = tasks::start_obstacle(service, &tasks, &has_survived)?;
-            let cause = if error.is_empty() { "it may need more time" } else { &error };
+            let cause = if error.is_empty() { "it may need more time".into() } else { error };
             let name = &service.spec.name;
-            Some(format!("service {name} has not started: {cause}: see 'skep service ps {name}'"))
+            let problem = cause.prefixed(format!("service {name} has not started: "));
+            Some(problem.next_remedy(": ").run("see", format!("skep service ps {name}")))
         }));
         Ok((waiting.is_empty() || poller.is_expired()).then_some(waiting))
     })

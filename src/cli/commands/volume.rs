@@ -8,6 +8,7 @@ use skep_model::engine::volume::{
     ClusterVolume, ClusterVolumeList, STATUS_NODE, Volume, VolumeCreate, VolumeList,
     VolumesPruneReport,
 };
+use skep_model::problem::Problem;
 
 use super::service::flags::labels;
 use super::service::update::warn;
@@ -126,7 +127,7 @@ fn list_cluster(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let mut volumes = if args.cluster { listed.volumes } else { Vec::new() };
     volumes.extend(listed.binds.into_iter().filter(|_| args.binds));
     volumes.sort_by(|a, b| {
-        natural_cmp(&a.name, &b.name).then(natural_cmp(&a.node_name, &b.node_name))
+        natural_cmp(a.name.as_str(), b.name.as_str()).then(natural_cmp(&a.node_name, &b.node_name))
     });
     if args.quiet {
         volumes.dedup_by(|a, b| a.name == b.name);
@@ -149,7 +150,7 @@ fn cluster_volume_row(volume: &ClusterVolume, standbys: &[Standby]) -> Row {
         standbys.iter().filter(|it| it.holder_id == volume.node_id && it.covers(&volume.name));
     row([
         ("Standby", standbys.map(super::standby::summary).collect::<Vec<_>>().join("; ")),
-        ("Name", volume.name.clone()),
+        ("Name", volume.name.to_string()),
         ("Node", volume.node_name.clone()),
         ("NodeID", volume.node_id.clone()),
         ("NodeState", capitalize(volume.node_state.as_str())),
@@ -202,10 +203,10 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     for name in &args.volumes {
         match client.delete(&format!("/volumes/{}?{query}", encode(name))) {
             Ok(_) => ctx.print_line(name)?,
-            Err(error) => errors.push(error.to_string()),
+            Err(error) => errors.push(error.problem()),
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }
 
 /// A client for the named node. A worker can name only itself.

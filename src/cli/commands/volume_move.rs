@@ -1,11 +1,13 @@
 //! `volume move`, and the moves of `node update --move-volumes`. The leader performs a move; the CLI
 //! only starts and watches it. Data reaches the node of its standby through a switchover instead.
 
+use std::fmt::Display;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use skep_base::escape;
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::project::ProjectGroup;
 use skep_model::engine::service::Service;
@@ -13,8 +15,7 @@ use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::{
     ClusterVolumeList, VolumeMove, VolumeMoveList, VolumeMoveRequest,
 };
-use skep_model::local_data::overlaps;
-use skep_model::volume::argument;
+use skep_model::problem::{Problem, argument};
 use skep_model::volume_move::Phase;
 
 use super::binds;
@@ -26,6 +27,7 @@ use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
+use crate::message::{own_names, with_own_names};
 use crate::output::architecture;
 use crate::output::format::{Listing, Row, row};
 use crate::output::progress_bar::ProgressBar;
@@ -66,24 +68,24 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
             if let Some(standby) = standby {
                 switchover::begin(standby, ctx)?.map_or(Ok(()), |it| Err(plain(it)))?;
                 if !args.detach {
-                    print_hint(volume, ctx)?;
+                    print_hint(volume.as_str(), ctx)?;
                     switchover::wait(standby, ctx)?;
                 }
-                return ctx.print_line(volume);
+                return ctx.print_line(volume.as_str());
             }
             let from = args.from.clone().unwrap_or_default();
             let started =
                 start(VolumeMoveRequest { volume: volume.clone(), from, to: node.clone() }, ctx)?;
             if !args.detach {
-                print_hint(volume, ctx)?;
+                print_hint(volume.as_str(), ctx)?;
                 wait_for_tasks(watch(started, ctx)?, &ctx.client)?;
             }
-            ctx.print_line(volume)
+            ctx.print_line(volume.as_str())
         }
         (false, true, [volume]) if !has_options => {
             let volume = &normalize(volume);
-            ctx.client.delete(&format!("{PATH}/{}", encode(volume)))?;
-            ctx.print_line(volume)
+            ctx.client.delete(&format!("{PATH}/{}", encode(volume.as_str())))?;
+            ctx.print_line(volume.as_str())
         }
         (true, false, []) if !has_options => {
             let rows: Vec<Row> = fetch(&ctx.client)?.iter().map(move_row).collect();
@@ -98,13 +100,13 @@ pub(super) fn run(args: &Move, ctx: &mut Context) -> Result<(), CliError> {
 
 /// Warns if the target has another architecture than the data's node. On a terminal, asks too.
 fn confirm_architecture(
-    volume: &str,
+    volume: &DataName,
     to: &str,
     args: &Move,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
-    let copies = volumes.into_iter().chain(binds).filter(|it| overlaps(&it.name, volume));
+    let copies = volumes.into_iter().chain(binds).filter(|it| it.name.overlaps(volume));
     let holder = copies.max_by_key(|it| it.claimed).map(|it| it.node_id);
     // The move itself reports an unknown node.
     let id = |node| standby::node_id(&ctx.client, node).ok().flatten();
@@ -116,7 +118,7 @@ fn confirm_architecture(
 
 /// Warns of the services that depend on their node. On a terminal, asks before other binds move too.
 fn explain_group(
-    volume: &str,
+    volume: &DataName,
     to: &str,
     standby: Option<&Standby>,
     force: bool,
@@ -126,7 +128,7 @@ fn explain_group(
     let user = volumes
         .iter()
         .chain(&binds)
-        .filter(|it| it.name == volume)
+        .filter(|it| it.name == *volume)
         .find_map(|it| it.services.first());
     let services: Vec<Service> =
         if user.is_some() { ctx.client.get("/services")? } else { Vec::new() };
@@ -137,7 +139,7 @@ fn explain_group(
         group
             .roots
             .iter()
-            .any(|it| overlaps(it, volume) || standby.is_some_and(|own| own.covers(it)))
+            .any(|it| it.overlaps(volume) || standby.is_some_and(|own| own.covers(it)))
     });
     let members = services
         .iter()
@@ -145,7 +147,7 @@ fn explain_group(
     members
         .filter_map(|it| binds::host_warning(&it.spec, &it.spec.name, to))
         .try_for_each(|it| ctx.print_error(&it))?;
-    let others = groups.iter().flat_map(|it| &it.roots).filter(|it| !overlaps(it, volume));
+    let others = groups.iter().flat_map(|it| &it.roots).filter(|it| !it.overlaps(volume));
     match binds::written(&Vec::from_iter(others.cloned()), &ctx.client)? {
         Some(paths) if !force && std::io::stdin().is_terminal() => standby::ask(
             &format!("{paths} must move too, and will then exist only on {to}."),
@@ -162,7 +164,7 @@ pub(super) struct Evacuation {
     node: String,
     moves: Vec<VolumeMove>,
     /// Why volumes stay on the node.
-    errors: Vec<String>,
+    errors: Vec<Problem>,
 }
 
 impl Evacuation {
@@ -182,7 +184,7 @@ impl Evacuation {
         }
         let not_drained = format!("\n{node} was not drained.");
         let refused = switch_to_standbys(&from, &to, ctx)
-            .map_err(|it| plain(format!("{it}{not_drained}")))?;
+            .map_err(|error| plain(error.problem().suffixed(&not_drained)))?;
         let standbys = switchover::between(&ctx.client, None, None)?;
         let listed: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
         listed.warnings.iter().try_for_each(|warning| ctx.print_error(warning))?;
@@ -192,12 +194,12 @@ impl Evacuation {
         for copy in listed.volumes.iter().chain(binds).filter(|it| it.node_id == from && !it.remote)
         {
             let includes = |volume_move: &&VolumeMove| {
-                volume_move.volumes.iter().any(|volume| overlaps(volume, &copy.name))
+                volume_move.volumes.iter().any(|volume| volume.overlaps(&copy.name))
             };
             let has_left = |it: &Standby| {
                 it.holder_id != from && (it.covers(&copy.name) || it.excluded.contains(&copy.name))
             };
-            let is_set_aside = copy.name.contains(".replaced-");
+            let is_set_aside = copy.name.as_str().contains(".replaced-");
             if moves.iter().any(|it| includes(&it))
                 || (!copy.claimed && (is_set_aside || standbys.iter().any(has_left)))
             {
@@ -213,12 +215,12 @@ impl Evacuation {
                     architecture::warn(&from, &started.to, ctx)?;
                     moves.push(started);
                 }
-                Err(CliError::Daemon { status: 409, message, .. }) => match refused
+                Err(CliError::Daemon { status: 409, problem, .. }) => match refused
                     .iter()
                     .find(|it| it.0.covers(&copy.name) && !copy.services.is_empty())
                 {
-                    Some((_, reason)) => return Err(plain(format!("{reason}{not_drained}"))),
-                    None => errors.push(message),
+                    Some((_, reason)) => return Err(plain(reason.clone().suffixed(&not_drained))),
+                    None => errors.push(problem),
                 },
                 Err(error) => return Err(error),
             }
@@ -236,7 +238,7 @@ impl Evacuation {
         for ProjectGroup { node_id, data, .. } in groups {
             let (volume, from, to) = (data[0].clone(), node_id.clone(), to.to_owned());
             let is_own = |it: &&VolumeMove| {
-                it.phase.locks_volumes() && it.volumes.iter().any(|it| overlaps(it, &volume))
+                it.phase.locks_volumes() && it.volumes.iter().any(|it| it.overlaps(&volume))
             };
             match earlier
                 .iter()
@@ -245,7 +247,7 @@ impl Evacuation {
                 .map_or_else(|| start(VolumeMoveRequest { volume, from, to }, ctx), Ok)
             {
                 Ok(started) => moves.push(started),
-                Err(CliError::Daemon { status: 409, message, .. }) => errors.push(message),
+                Err(CliError::Daemon { status: 409, problem, .. }) => errors.push(problem),
                 Err(error) => return Err(error),
             }
         }
@@ -261,17 +263,18 @@ impl Evacuation {
         let mut failures = Vec::new();
         for started in self.moves {
             match watch(started, ctx) {
-                Err(CliError::Plain(message)) => self.errors.push(message),
+                Err(CliError::Plain(problem)) => self.errors.push(problem),
                 moved => match wait_for_tasks(moved?, &ctx.client) {
-                    Err(CliError::Plain(message)) => failures.push(message),
+                    Err(CliError::Plain(problem)) => failures.push(problem),
                     result => result?,
                 },
             }
         }
         if !self.errors.is_empty() {
-            failures.push(format!("{} still has volumes:\n{}", self.node, self.errors.join("\n")));
+            let errors = Problem::join(self.errors, "\n");
+            failures.push(errors.prefixed(format!("{} still has volumes:\n", self.node)));
         }
-        if failures.is_empty() { Ok(()) } else { Err(plain(failures.join("\n"))) }
+        if failures.is_empty() { Ok(()) } else { Err(plain(Problem::join(failures, "\n"))) }
     }
 }
 
@@ -281,8 +284,8 @@ fn switch_to_standbys(
     from: &str,
     to: &str,
     ctx: &mut Context,
-) -> Result<Vec<(Standby, String)>, CliError> {
-    let (mut switched, mut refused) = (Vec::<String>::new(), Vec::new());
+) -> Result<Vec<(Standby, Problem)>, CliError> {
+    let (mut switched, mut refused) = (Vec::<DataName>::new(), Vec::new());
     for standby in
         switchover::between(&ctx.client, Some(from), Some(to).filter(|it| !it.is_empty()))?
     {
@@ -323,7 +326,7 @@ fn print_hint(volume: &str, ctx: &mut Context) -> Result<(), CliError> {
 /// Shows a move's progress until it ends. Returns [`CliError::Plain`] if it failed.
 fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliError> {
     let label = |it: &VolumeMove| {
-        let text = format!("{}: {}", it.volumes.join(", "), state(it));
+        let text = format!("{}: {}", DataName::join(&it.volumes, ", "), state(it));
         escape::multi_line(&text).into_owned()
     };
     let mut bar = ProgressBar::new(&label(&current), None);
@@ -341,7 +344,10 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
         }
         if !next.waiting.is_empty() && next.waiting != current.waiting {
             bar.clear();
-            ctx.print_error(&format!("Waiting: {}", next.waiting))?;
+            ctx.print_error(&format!(
+                "Waiting: {}",
+                with_own_names(&next.details.of(&next.waiting))
+            ))?;
         } else if next.bytes_total > 0 {
             bar.set(next.bytes_done, Some(next.bytes_total));
         }
@@ -358,19 +364,19 @@ fn wait_for_tasks(mut moved: VolumeMove, client: &Client) -> Result<(), CliError
             return Ok(());
         }
         if since.elapsed() >= START_WAIT_MAX {
-            return Err(plain(format!(
-                "service {starting} does not run on {to} yet: see 'skep service ps {starting}'"
-            )));
+            return Err(plain(
+                Problem::new(format!("service {starting} does not run on {to} yet"))
+                    .about(starting)
+                    .run("see", format!("skep service ps {starting}")),
+            ));
         }
         moved = poll(&moved, client)?;
     }
     let VolumeMove { task_error, from, to, .. } = &moved;
-    let volume = moved.volumes.first().map_or("VOLUME", String::as_str);
-    Err(plain(format!(
-        "{task_error}. The data is on {to}. Fix the cause, or run 'skep volume move {arg} \
-         {from}'.",
-        arg = argument(volume)
-    )))
+    let volume = moved.volumes.first().map_or("VOLUME", DataName::as_str);
+    let problem = moved.details.of(task_error).suffixed(&format!(". The data is on {to}"));
+    let command = format!("skep volume move {} {from}", argument(volume));
+    Err(plain(problem.next_remedy(". ").mention("Fix the cause, or run", command).advise(".")))
 }
 
 /// The move's state after the poll interval.
@@ -381,30 +387,38 @@ fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
         match fetch(client) {
             Err(_) if since.elapsed() < OUTAGE_MAX => {}
             Err(error @ CliError::Daemon { .. }) => {
-                let hint = "The move continues: see 'skep volume move --list' on a manager.";
-                return Err(error.with_suffix(&format!("\n{hint}")));
+                let hint = Problem::new("The move continues")
+                    .mention("see", "skep volume move --list")
+                    .advise(" on a manager.");
+                return Err(error.map_problem(|problem| problem.followed_by("\n", hint)));
             }
             moves => break moves?,
         }
     };
     moves.into_iter().find(|it| it.id == current.id).ok_or_else(|| {
         let volumes = named("volume", &current.volumes);
-        plain(format!("the move of {volumes} has ended: see 'skep volume ls --cluster'"))
+        plain(
+            Problem::new(format!("the move of {volumes} has ended"))
+                .run("see", "skep volume ls --cluster"),
+        )
     })
 }
 
 fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
-    let VolumeMove { from, to, error, .. } = ended;
+    let VolumeMove { from, to, .. } = ended;
+    let error = ended.details.of(&ended.error);
     let volumes = named("volume", &ended.volumes);
     let note = match ended.phase {
         Phase::Aborting | Phase::Failed => {
-            return Err(plain(format!(
-                "cannot move {volumes} to {to}: {error}. The data is still on {from}."
-            )));
+            return Err(plain(
+                error
+                    .prefixed(format!("cannot move {volumes} to {to}: "))
+                    .suffixed(&format!(". The data is still on {from}.")),
+            ));
         }
         Phase::Published => format!(". The old copy on {from} has yet to be removed."),
         _ if error.is_empty() => String::new(),
-        _ => format!(". The old copy stays on {from}: {error}"),
+        _ => format!(". The old copy stays on {from}: {}", with_own_names(&error)),
     };
     ctx.print_error(&format!("Moved {volumes} to {to}{note}"))?;
     binds::report_replaced_edits(&ended.volumes, to, to, ctx)
@@ -434,7 +448,7 @@ fn move_row(it: &VolumeMove) -> Row {
         it.waiting.clone()
     };
     row([
-        ("Volumes", it.volumes.join(",")),
+        ("Volumes", DataName::join(&it.volumes, ",")),
         ("From", it.from.clone()),
         ("To", it.to.clone()),
         ("State", capitalize(state(it))),
@@ -452,6 +466,6 @@ fn state(current: &VolumeMove) -> &str {
 }
 
 /// `volume a`, or `volumes a, b`.
-fn named(kind: &str, names: &[String]) -> String {
-    format!("{kind}{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
+fn named(kind: &str, names: &[impl Display]) -> String {
+    format!("{kind}{} {}", if names.len() == 1 { "" } else { "s" }, own_names(names))
 }

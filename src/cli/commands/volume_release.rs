@@ -1,11 +1,12 @@
 //! `volume release`: shows the copies of a volume or bind source, and gives up the claimed one.
 
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::state::{CopyNodeState, StandbyState};
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
+use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
-use skep_model::volume::{argument, describe, is_bind};
 use skep_model::volume_copy::LEVEL;
 
 use super::{binds, standby};
@@ -28,22 +29,25 @@ struct NodeCopy {
 
 pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     let name = &standby::normalize(&args.volume);
-    let (copies, subject) = (fetch(&ctx.client, name)?, describe(name));
+    let (copies, subject) = (fetch(&ctx.client, name)?, name.describe());
+    let argument = name.argument();
     let to = args.to.as_deref().map(|node| find_target(&ctx.client, node)).transpose()?;
     let given_up = given_up(&copies, to.as_ref());
     if given_up.is_empty() && (to.is_none() || copies.is_empty()) {
         binds::check_not_meant(name, &ctx.client.get("/skep/volumes")?)?;
-        let flag = if is_bind(name) { "--binds" } else { "--cluster" };
-        return Err(plain(format!(
-            "no service has claimed a {subject}: 'skep volume ls {flag}' lists the claims"
-        )));
+        let flag = if name.is_bind() { "--binds" } else { "--cluster" };
+        return Err(plain(
+            Problem::new(format!("no service has claimed a {subject}"))
+                .mention("", format!("skep volume ls {flag}"))
+                .advise(" lists the claims"),
+        ));
     }
     ctx.print_error(table(&copies).trim_end())?;
     if to.is_none() && needs_choice(name, &copies) {
-        return Err(plain(format!(
-            "{subject} has several copies: choose one with 'skep volume release --to NODE {arg}'",
-            arg = argument(name)
-        )));
+        return Err(plain(
+            Problem::new(format!("{subject} has several copies"))
+                .mention("choose one with", format!("skep volume release --to NODE {argument}")),
+        ));
     }
     // An older daemon has no standbys.
     let standbys = crate::client::standbys::fetch(&ctx.client).unwrap_or_default();
@@ -52,20 +56,26 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
             it.covers(name) && matches!(it.state, StandbyState::Current | StandbyState::Behind)
         })
     {
-        return Err(plain(format!(
-            "{} has no files of {subject}, but a standby has: use them with 'skep volume promote \
-             {arg}', or first delete them with 'skep volume standby rm {arg}'",
-            sanitize(&node.description.hostname),
-            arg = argument(name)
-        )));
+        return Err(plain(
+            Problem::new(format!(
+                "{} has no files of {subject}, but a standby has",
+                sanitize(&node.description.hostname)
+            ))
+            .mention("use them with", format!("skep volume promote {argument}"))
+            .mention(", or first delete them with", format!("skep volume standby rm {argument}")),
+        ));
     }
-    if let Some(node) = to.as_ref().filter(|it| is_bind(name) && lacks(&ctx.client, it, name)) {
+    if let Some(node) = to.as_ref().filter(|it| name.is_bind() && lacks(&ctx.client, it, name)) {
         let node = sanitize(&node.description.hostname);
-        return Err(plain(format!(
-            "{node} has no {subject}: bring the files there with 'skep volume move {arg} {node}' \
-             or 'skep volume import --node {node} {arg}', or create the path there to start empty",
-            arg = argument(name)
-        )));
+        return Err(plain(
+            Problem::new(format!("{node} has no {subject}"))
+                .mention(
+                    "bring the files there with",
+                    format!("skep volume move {argument} {node}"),
+                )
+                .mention(" or", format!("skep volume import --node {node} {argument}"))
+                .advise(", or create the path there to start empty"),
+        ));
     }
     let mut warning = warning(&subject, &given_up, to.as_ref(), &copies);
     if let Some(newer) =
@@ -80,41 +90,44 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(format!("{subject} was not released")));
     }
     let query = to.map(|node| format!("?to={}", encode(&node.id))).unwrap_or_default();
-    ctx.client.post_empty(&format!("/skep/volumes/{}/release{query}", encode(name)))?;
-    ctx.print_line(name)
+    ctx.client.post_empty(&format!("/skep/volumes/{}/release{query}", encode(name.as_str())))?;
+    ctx.print_line(name.as_str())
 }
 
 /// Whether the node responds that the path does not exist.
-fn lacks(client: &Client, node: &Node, path: &str) -> bool {
-    let statuses = data::inspect(client, std::slice::from_ref(node), &[path.to_owned()], false);
+fn lacks(client: &Client, node: &Node, path: &DataName) -> bool {
+    let statuses =
+        data::inspect(client, std::slice::from_ref(node), std::slice::from_ref(path), false);
     statuses.values().flat_map(|it| it.values()).flatten().any(|it| !it.exists)
 }
 
 fn find_target(client: &Client, name: &str) -> Result<Node, CliError> {
     // An older daemon would ignore the parameter, and release without a choice.
     if data::feature_level(client)? < LEVEL {
-        return Err(plain(format!(
-            "--to needs feature level {LEVEL}: upgrade all managers and run 'skep upgrade \
-             --finalize', or remove the other copies and release without --to"
-        )));
+        return Err(plain(
+            Problem::new(format!("--to needs feature level {LEVEL}"))
+                .mention("upgrade all managers and run", "skep upgrade --finalize")
+                .advise(", or remove the other copies and release without --to"),
+        ));
     }
     client.get(&format!("/nodes/{}", encode(&resolve_node(client, name)?)))
 }
 
 /// The copies, sorted by node. For a claimed bind source, also other nodes with content there.
-fn fetch(client: &Client, name: &str) -> Result<Vec<NodeCopy>, CliError> {
+fn fetch(client: &Client, name: &DataName) -> Result<Vec<NodeCopy>, CliError> {
     let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
     let mut listed: Vec<_> =
-        volumes.into_iter().chain(binds).filter(|it| it.name == name).collect();
+        volumes.into_iter().chain(binds).filter(|it| it.name == *name).collect();
     let mut nodes: Vec<Node> = client.get("/nodes")?;
     let is_listed = |node: &Node| listed.iter().any(|it| it.node_id == node.id);
-    nodes.retain(|node| is_listed(node) || (is_bind(name) && !listed.is_empty()));
-    let statuses =
-        data::inspect(client, &nodes, &[name.to_owned()], true).remove(name).unwrap_or_default();
+    nodes.retain(|node| is_listed(node) || (name.is_bind() && !listed.is_empty()));
+    let statuses = data::inspect(client, &nodes, std::slice::from_ref(name), true)
+        .remove(name)
+        .unwrap_or_default();
     let status = |id: &str| statuses.get(id).cloned().flatten();
     nodes.retain(|node| !is_listed(node) && status(&node.id).is_some_and(|it| it.has_content));
     listed.extend(nodes.into_iter().map(|node| ClusterVolume {
-        name: name.to_owned(),
+        name: name.clone(),
         node_id: node.id,
         node_name: node.description.hostname,
         node_state: match node.spec.availability.as_str() {
@@ -168,9 +181,9 @@ fn has_copy(node: &Node, copies: &[NodeCopy]) -> bool {
 }
 
 /// A task follows the only copy of a volume, but not the files of a bind source.
-fn needs_choice(name: &str, copies: &[NodeCopy]) -> bool {
+fn needs_choice(name: &DataName, copies: &[NodeCopy]) -> bool {
     copies.iter().any(|it| it.listed.claimed)
-        && copies.iter().filter(|it| it.is_candidate()).count() > usize::from(!is_bind(name))
+        && copies.iter().filter(|it| it.is_candidate()).count() > usize::from(!name.is_bind())
 }
 
 fn warning(subject: &str, given_up: &[&NodeCopy], to: Option<&Node>, all: &[NodeCopy]) -> String {

@@ -4,11 +4,11 @@
 //! result then goes back. Each step leaves a state from which the same command continues.
 
 use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::edits::{self, Edits};
 use skep_model::engine::node::Node;
 use skep_model::engine::volume::{ClusterVolumeList, Fingerprint};
-use skep_model::local_data::overlaps;
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 
 use super::standby::normalize;
 use crate::args::volume::Synchronize;
@@ -25,15 +25,23 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn fetch(client: &Client, node: &str, path: &'a str) -> Result<Self, CliError> {
+    fn fetch(client: &Client, node: &str, path: &'a DataName) -> Result<Self, CliError> {
         let Node { id, description, .. } = find_node(client, node)?;
         let name = escape::single_line(&description.hostname).into_owned();
         let copy = BindCopy::fetch(&client.on_node(&id), path)?;
-        let remedy = "copy it with 'skep volume export' and 'skep volume import'";
+        let with_remedy = |problem: Problem| {
+            problem
+                .mention("copy it with", "skep volume export")
+                .mention(" and", "skep volume import")
+        };
         if !copy.status.exists {
-            return Err(plain(format!("{name} has no {path:?}: check the path, or {remedy}")));
+            return Err(plain(with_remedy(
+                Problem::new(format!("{name} has no {path:?}")).advise("check the path, or "),
+            )));
         } else if copy.status.version.is_none() {
-            return Err(plain(format!("{path:?} on {name} is too large to compare: {remedy}")));
+            return Err(plain(with_remedy(Problem::new(format!(
+                "{path:?} on {name} is too large to compare"
+            )))));
         }
         Ok(Self { id, name, copy })
     }
@@ -76,8 +84,7 @@ pub(super) fn run(args: &Synchronize, ctx: &mut Context) -> Result<(), CliError>
     if chosen.is_none() && !found.conflicts.is_empty() {
         let files = edits::list(path, &found.conflicts);
         let cause = edits::describe_conflict(&files, &here.name, &there.name, baseline.is_some());
-        let remedy = edits::conflict_remedy(path, &here.name, &there.name);
-        return Err(plain(escape::single_line(&format!("{cause}. {remedy}")).into_owned()));
+        return Err(plain(edits::conflict(cause, path, &here.name, &there.name).single_line()));
     }
     // Without a choice, a side that has edits goes first. An older node cannot keep its own.
     let is_here_first = chosen.map_or(!found.ours.is_empty(), |id| id == here.id);
@@ -97,22 +104,25 @@ pub(super) fn run(args: &Synchronize, ctx: &mut Context) -> Result<(), CliError>
     copies[0].copy.record_baseline()?;
     ctx.print_line(&format!(
         "{} is the same on {} and {}. Restart the services that have to read it again.",
-        escape::single_line(path),
+        escape::single_line(path.as_str()),
         here.name,
         there.name
     ))
 }
 
-fn check_is_configuration(client: &Client, path: &str) -> Result<(), CliError> {
-    if !is_bind(path) {
+fn check_is_configuration(client: &Client, path: &DataName) -> Result<(), CliError> {
+    if !path.is_bind() {
         return Err(plain(format!("{path:?} is not a path: write ./{path} for a bind source")));
     }
     let ClusterVolumeList { binds, .. } = client.get("/skep/volumes")?;
-    match binds.iter().find(|bind| bind.written && overlaps(&bind.name, path)) {
-        Some(bind) => Err(plain(format!(
-            "services write data to {:?}, so its copies cannot be merged: use 'skep volume move'",
-            bind.name
-        ))),
+    match binds.iter().find(|bind| bind.written && bind.name.overlaps(path)) {
+        Some(bind) => Err(plain(
+            Problem::new(format!(
+                "services write data to {:?}, so its copies cannot be merged",
+                bind.name
+            ))
+            .run("use", "skep volume move"),
+        )),
         None => Ok(()),
     }
 }

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 use skep_base::{base64, text_file};
 use skep_model::engine::image::AuthConfig;
 use skep_model::image::reference::{DEFAULT_DOMAIN, registry_of};
+use skep_model::problem::Problem;
 
 use super::helper::Helper;
 use crate::error::{CliError, plain};
@@ -85,11 +86,13 @@ impl DockerConfig {
         if !field("auth").is_empty() {
             let text = base64::decode(&field("auth")).and_then(|it| String::from_utf8(it).ok());
             let Some((user, password)) = text.as_deref().and_then(|it| it.split_once(':')) else {
-                return Err(plain(format!(
-                    "{}: \"auth\" of {registry} is not USER:PASSWORD in base64; run 'skep login \
-                     {registry}'",
-                    self.path.display()
-                )));
+                return Err(plain(
+                    Problem::new(format!(
+                        "{self}: \"auth\" of {registry} is not USER:PASSWORD in base64"
+                    ))
+                    .separated_by("; ")
+                    .run("run", format!("skep login {registry}")),
+                ));
             };
             (login.username, login.password) = (user.to_owned(), password.to_owned());
         }

@@ -4,10 +4,12 @@ use skep_base::base64;
 use skep_model::engine::image::AuthConfig;
 use skep_model::error_code::ErrorCode;
 use skep_model::image::reference::Reference;
+use skep_model::problem::Problem;
 
 use super::docker_config::DockerConfig;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::message::with_own_names;
 
 /// The `X-Registry-Auth` value for the registry of `image`, or `None` if the user has no login
 /// there. Send it with [`crate::client::Client::with_registry_auth`].
@@ -20,7 +22,8 @@ pub(crate) fn header(image: &str) -> Result<Option<String>, CliError> {
 /// As [`header`], but an unreadable login is only a warning, because the image may be public.
 pub(crate) fn header_or_warn(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
     header(image).or_else(|error| {
-        ctx.print_error(&format!("warning: continuing without a login: {error}")).map(|()| None)
+        let cause = with_own_names(&error.problem());
+        ctx.print_error(&format!("warning: continuing without a login: {cause}")).map(|()| None)
     })
 }
 
@@ -41,22 +44,22 @@ pub(crate) fn with_advice(error: CliError, image: &str) -> CliError {
     if error.code() == ErrorCode::PullDenied
         && let Some(advice) = missing_login(image)
     {
-        return error.with_suffix(&format!("\nIf the image is private: {advice}"));
+        return error
+            .map_problem(|problem| problem.followed_by("\nIf the image is private: ", advice));
     }
     error
 }
 
 /// Says which file has no login for `image`, and how to add one.
-fn missing_login(image: &str) -> Option<String> {
+fn missing_login(image: &str) -> Option<Problem> {
     let (reference, config) = (Reference::parse(image).ok()?, DockerConfig::load().ok()?);
     let registry = reference.domain();
-    let advice = format!("{config} has no login for {registry}; run");
+    let problem = Problem::new(format!("{config} has no login for {registry}")).separated_by("; ");
     Some(match (std::env::var("SUDO_USER"), std::env::var_os("DOCKER_CONFIG")) {
-        (Ok(user), None) if user != "root" => format!(
-            "{advice} 'sudo skep login {registry}', or use your own logins with 'sudo \
-             DOCKER_CONFIG=$HOME/.docker skep ...'"
-        ),
-        _ => format!("{advice} 'skep login {registry}'"),
+        (Ok(user), None) if user != "root" => problem
+            .mention("run", format!("sudo skep login {registry}"))
+            .mention(", or use your own logins with", "sudo DOCKER_CONFIG=$HOME/.docker skep ..."),
+        _ => problem.run("run", format!("skep login {registry}")),
     })
 }
 

@@ -1,6 +1,6 @@
 //! The objects of the cluster that a stack command works with.
 
-use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::engine::network::NetworkResource;
 use skep_model::engine::node::Node;
 use skep_model::engine::reflect::Reflect;
@@ -8,6 +8,7 @@ use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
 
 use crate::client::query::Filters;
@@ -106,15 +107,17 @@ pub(crate) fn tasks(client: &Client, stack: &str) -> Result<Vec<ObservedTask>, C
 pub(crate) fn older_disk<'a>(
     client: &Client,
     specs: impl Iterator<Item = &'a ServiceSpec>,
-) -> Option<String> {
-    let sources = Vec::from_iter(specs.flat_map(super::spec::mounts).map(|it| &it.source));
+) -> Option<Problem> {
+    let sources = Vec::from_iter(
+        specs.flat_map(super::spec::mounts).map(|mount| DataName::new(&mount.source)),
+    );
     if sources.is_empty() {
         return None;
     }
     // The command's other requests report an error.
     let standbys = crate::client::standbys::fetch(client).unwrap_or_default();
     let mut older = standbys.iter().filter(|it| it.problem_kind() == FailureKind::OlderSource);
-    let Standby { name, problem, .. } =
+    let Standby { name, problem, details, .. } =
         older.find(|it| sources.iter().any(|name| it.covers(name)))?;
-    Some(escape::single_line(&format!("the standby of {name}: {problem}")).into_owned())
+    Some(details.of(problem).prefixed(format!("the standby of {name}: ")).about(name).single_line())
 }

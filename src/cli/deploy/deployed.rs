@@ -50,8 +50,8 @@ impl Deployed {
                 }
                 (Err(CliError::NoComposeFile(_)), Some(name)) => (name, None),
                 (Err(error), _) => {
-                    return Err(plain(format!(
-                        "{error}\nThis command also works without the file: name the project with -p."
+                    return Err(plain(error.problem().suffixed(
+                        "\nThis command also works without the file: name the project with -p.",
                     )));
                 }
             },
@@ -85,9 +85,9 @@ impl Deployed {
             Some(Ok(file)) => file,
             Some(Err(CliError::NoComposeFile(_))) | None => return Ok(()),
             Some(Err(error)) => {
-                return Err(plain(format!(
-                    "{error}\nThis file may declare external volumes: correct it, or omit -v. If it is \
-                     another project's, use a directory without a Compose file."
+                return Err(plain(error.problem().suffixed(
+                    "\nThis file may declare external volumes: correct it, or omit -v. If it is \
+                     another project's, use a directory without a Compose file.",
                 )));
             }
         };

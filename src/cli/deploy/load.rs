@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use skep_base::collections::BTreeMap;
-use skep_base::escape;
 use skep_compose::diagnostic::{Diagnostic, Diagnostics};
 use skep_compose::load::{self as loader, Need, STANDARD_INPUT, limits};
 use skep_compose::print::Format;
 use skep_compose::project::{Files, Project};
 use skep_compose::stack::{Defaults, Stack};
 use skep_compose::translate::{clean, translate};
+use skep_model::problem::Problem;
 
 use crate::error::{CliError, error_line, plain};
-use crate::message::Names;
+use crate::message::{Names, with_own_names};
 
 /// The errors, and the warnings, that are printed. A last line says that there are more.
 const PRINTED_MAX: usize = 50;
@@ -172,27 +172,29 @@ pub(crate) fn load_silently(
 
 /// Prints the warnings to standard error, and returns the errors as one.
 pub(crate) fn report(diagnostics: Diagnostics) -> Result<(), CliError> {
-    for line in format_diagnostics(&diagnostics.warnings, "warnings") {
-        error_line(&format!("WARNING: {line}"))?;
+    for warning in problems(&diagnostics.warnings, "warnings") {
+        error_line(&format!("WARNING: {}", with_own_names(&warning)))?;
     }
-    let errors = format_diagnostics(&diagnostics.errors, "errors");
+    let errors = problems(&diagnostics.errors, "errors");
     let error = if diagnostics.found_no_file { CliError::NoComposeFile } else { CliError::Plain };
-    if errors.is_empty() { Ok(()) } else { Err(error(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(error(Problem::join(errors, "\n"))) }
 }
 
-fn format_diagnostics(diagnostics: &[Diagnostic], noun: &str) -> Vec<String> {
+fn problems(diagnostics: &[Diagnostic], noun: &str) -> Vec<Problem> {
     let line = |diagnostic: &Diagnostic| {
-        let mut text = diagnostic.to_string();
+        let mut problem = diagnostic.problem();
+        let mut text = problem.to_string();
         if text.len() > LINE_BYTES_MAX {
             text.replace_range(text.floor_char_boundary(LINE_BYTES_MAX).., "...");
+            problem = Problem::new(text).about_all(&problem.names);
         }
-        escape::single_line(&text).into_owned()
+        problem.single_line()
     };
-    let mut formatted: Vec<String> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
+    let mut lines: Vec<Problem> = diagnostics.iter().take(PRINTED_MAX).map(line).collect();
     if diagnostics.len() > PRINTED_MAX {
-        formatted.push(format!("only the first {PRINTED_MAX} {noun} are shown"));
+        lines.push(format!("only the first {PRINTED_MAX} {noun} are shown").into());
     }
-    formatted
+    lines
 }
 
 pub(crate) fn parse_format(text: Option<&str>) -> Result<Format, CliError> {

@@ -58,7 +58,7 @@ pub(crate) fn deploy_observed(
 ) -> Result<(), CliError> {
     build::run(ctx, &mut stack, options)?;
     let plan = Plan::new(ctx, &mut stack, options)?;
-    plan.notes.iter().try_for_each(|note| ctx.print_line(note))?;
+    plan.notes.iter().try_for_each(|note| ctx.print_note(note))?;
     if options.dry_run {
         return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
     }

@@ -1,10 +1,12 @@
 //! Removes the services, secrets, configs and networks of a stack.
 
+use skep_model::data_name::DataName;
 use skep_model::engine::network::NetworkResource;
 use skep_model::engine::payload::Payload;
 use skep_model::engine::service::Service;
 use skep_model::engine::volume::BindClaim;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 
 use super::cluster;
 use crate::client::Client;
@@ -19,7 +21,7 @@ pub(crate) struct Removal {
     pub name: String,
     pub id: String,
     /// The bind sources that a container of `run` has claimed. Other services keep their claims.
-    pub binds: Vec<String>,
+    pub binds: Vec<DataName>,
 }
 
 impl Removal {
@@ -66,7 +68,12 @@ impl Removal {
     /// Removes the object, or says which service still uses it.
     pub(crate) fn apply_if_unused(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Some(user) = self.find_user(&ctx.client)? else { return self.apply(ctx) };
-        ctx.print_line(&format!("Keeping {} {}, which service {user} uses", self.kind, self.name))
+        let Self { kind, name, .. } = self;
+        ctx.print_note(
+            &Problem::new(format!("Keeping {kind} {name}, which service {user} uses"))
+                .about(name)
+                .about(user),
+        )
     }
 
     /// Announces and removes the object. It may already be gone.
@@ -74,9 +81,9 @@ impl Removal {
         let Self { kind, name, id, .. } = self;
         ctx.print_step(&format!("Removing {kind} {name}"))?;
         match ctx.client.delete(&format!("/{kind}s/{id}")) {
-            Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => {
-                Err(plain(format!("Failed to remove {kind} {name}: {error}")))
-            }
+            Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => Err(plain(
+                error.problem().prefixed(format!("Failed to remove {kind} {name}: ")).about(name),
+            )),
             Err(error) if !error.is_not_found() => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, linkat};
 use skep_archive::mounts::missing_mount;
-use skep_model::volume::argument;
+use skep_model::problem::argument;
 
 use crate::error::{CliError, plain};
 

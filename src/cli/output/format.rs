@@ -4,6 +4,7 @@ use serde_json::{Map, Value, json};
 use skep_base::escape;
 use skep_model::engine::Labels;
 use skep_model::engine::reflect::Reflect;
+use skep_model::problem::Problem;
 
 use super::table;
 use super::template::Template;
@@ -197,12 +198,12 @@ pub(crate) fn inspect_all(
     names: &[String],
     format: Option<&str>,
     get: impl Fn(&str) -> Result<String, CliError>,
-) -> Result<(Rendered, Vec<String>), CliError> {
+) -> Result<(Rendered, Vec<Problem>), CliError> {
     let (mut found, mut errors) = (Vec::new(), Vec::new());
     for name in names {
         match get(name) {
             Ok(text) => found.push(text.trim().to_owned()),
-            Err(error @ CliError::Daemon { .. }) => errors.push(error.to_string()),
+            Err(error @ CliError::Daemon { .. }) => errors.push(error.problem()),
             Err(error) => return Err(error),
         }
     }
@@ -210,9 +211,9 @@ pub(crate) fn inspect_all(
 }
 
 /// Prints the errors after the output, and fails if there are any.
-pub(crate) fn report_errors(ctx: &mut Context, errors: &[String]) -> Result<(), CliError> {
+pub(crate) fn report_errors(ctx: &mut Context, errors: &[Problem]) -> Result<(), CliError> {
     ctx.flush()?;
-    errors.iter().try_for_each(|text| crate::error::print(text))?;
+    errors.iter().try_for_each(crate::error::print)?;
     if errors.is_empty() { Ok(()) } else { Err(CliError::Reported) }
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
             && !detail.message.is_empty()
         {
             let code = ErrorCode::decode(&detail.skep_code, &detail.message);
-            return Err(CliError::Coded(code.error(&detail.message)));
+            return Err(CliError::Coded(code.error(detail.message.as_str())));
         }
         if !message.error.is_empty() {
             return Err(plain(message.error));

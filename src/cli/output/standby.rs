@@ -6,31 +6,34 @@ use skep_model::engine::node::Node;
 use skep_model::engine::project::LeftOut;
 use skep_model::engine::standby::Standby;
 use skep_model::node::NodeState;
-use skep_model::status::OUTBOUND_ONLY;
-use skep_model::volume::argument;
+use skep_model::problem::{Details, Problem, argument};
 
 use crate::context::Context;
 use crate::error::CliError;
+use crate::message::{own_name, own_names, with_own_names};
 
 pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     standby.excluded.iter().try_for_each(|name| {
         ctx.print_error(&escape::single_line(&format!(
-            "The standby leaves out {name}: after a promotion, services get what {} has there. To \
-             copy it, run 'skep volume standby add --include {} {}'.",
+            "The standby leaves out {}: after a promotion, services get what {} has there. To copy \
+             it, run 'skep volume standby add --include {} {}'.",
+            own_name(name),
             standby.node_name,
-            argument(name),
-            argument(standby.data.first().unwrap_or(&standby.name))
+            name.argument(),
+            standby.data.first().unwrap_or(&standby.name).argument()
         )))
     })
 }
 
-/// `copy` is `standby` or `backup`.
+/// `copy` is `standby` or `backup`. `details` has the fields of the reasons.
 pub(crate) fn explain_left_out(
     all: &mut dyn Iterator<Item = &LeftOut>,
+    details: &Details,
     copy: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     for LeftOut { name, reason } in all {
+        let (name, reason) = (own_name(name), with_own_names(&details.of(reason)));
         ctx.print_error(&escape::single_line(&format!("The {copy} leaves out {name}: {reason}.")))?;
     }
     Ok(())
@@ -58,7 +61,8 @@ pub(crate) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), 
 }
 
 pub(crate) fn warn_if_no_failover(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let (data, obstacle) = (names(standby), &standby.failover_obstacle);
+    let (data, obstacle) =
+        (names(standby), with_own_names(&standby.details.of(&standby.failover_obstacle)));
     if obstacle.is_empty() {
         return Ok(());
     }
@@ -69,7 +73,7 @@ pub(crate) fn warn_if_stalled(standby: &Standby, ctx: &mut Context) -> Result<()
     if standby.can_copy {
         return Ok(());
     }
-    let (data, problem) = (names(standby), escape::single_line(&standby.problem));
+    let (data, problem) = (names(standby), with_own_names(&problem(standby)));
     ctx.print_error(&format!("WARNING: the standby of {data} is not being updated: {problem}"))?;
     if nodes(ctx).iter().any(|it| it.id == standby.node_id && it.status.state == NodeState::Down) {
         // The ID, because a replacement may have the same name.
@@ -90,7 +94,7 @@ pub(crate) fn warn_if_worker(standby: &Standby, ctx: &mut Context) -> Result<(),
     }
     let Standby { node_name, holder_name, .. } = standby;
     // A worker behind NAT cannot become a manager.
-    let remedy = match node.status.message.contains(OUTBOUND_ONLY) {
+    let remedy = match node.is_outbound_only() {
         true => "See 'skep help two-machines'".to_owned(),
         false => format!("To do without that, run 'skep node promote {}'", argument(node_name)),
     };
@@ -105,8 +109,19 @@ fn nodes(ctx: &Context) -> Vec<Node> {
     ctx.client.get("/nodes").unwrap_or_default()
 }
 
+/// The data of a standby as the Compose file names it, if the command has one.
 pub(crate) fn names(standby: &Standby) -> String {
-    escape::single_line(&standby.data.join(", ")).to_string()
+    escape::single_line(&own_names(&standby.data)).to_string()
+}
+
+/// Why the standby does not work, on one line.
+pub(crate) fn problem(standby: &Standby) -> Problem {
+    standby.details.of(&standby.problem).single_line()
+}
+
+/// Why the last promotion or restore has failed, on one line.
+pub(crate) fn last_error(standby: &Standby) -> Problem {
+    standby.details.of(&standby.error).single_line()
 }
 
 pub(crate) fn duration(nanos: Option<u64>) -> String {

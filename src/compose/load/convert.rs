@@ -5,6 +5,7 @@
 use std::mem::take;
 
 use skep_base::collections::BTreeMap;
+use skep_model::problem::Problem;
 
 use super::kind::{self, Field, Kind, Parse};
 use super::ports::without_brackets;
@@ -25,7 +26,7 @@ struct Converter<'a> {
 
 impl Converter<'_> {
     /// Reports an invalid value, unless its interpolation failed, which is then the cause.
-    fn error(&mut self, location: &Location, message: impl Into<String>) {
+    fn error(&mut self, location: &Location, message: impl Into<Problem>) {
         if !self.session.has_error(location, self.path.as_str()) {
             self.session.error(location, self.path.as_str(), message);
         }

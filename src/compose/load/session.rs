@@ -2,6 +2,7 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::nearest::nearest;
+use skep_model::problem::Problem;
 
 use super::limits;
 use crate::diagnostic::Diagnostics;
@@ -71,7 +72,7 @@ impl Session {
         Self { skip_interpolation, ..Self::default() }
     }
 
-    pub(super) fn error(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(super) fn error(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         if self.accepts_errors() {
             self.diagnostics.error(location, key, message);
         }
@@ -83,7 +84,7 @@ impl Session {
             && self.diagnostics.errors.iter().any(|old| old.key == key && old.location == *location)
     }
 
-    pub(super) fn warning(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(super) fn warning(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         if self.diagnostics.warnings.len() < limits::DIAGNOSTICS_MAX {
             self.diagnostics.warning(location, key, message);
         }
@@ -94,13 +95,13 @@ impl Session {
     }
 
     /// Records an error that leaves a part of the project unread.
-    pub(super) fn fail(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(super) fn fail(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         self.error(location, key, message);
         self.is_incomplete = true;
     }
 
     /// Records that a limit was exceeded. Every later [`Self::charge`] fails.
-    pub(super) fn stop(&mut self, location: &Location, key: &str, message: impl Into<String>) {
+    pub(super) fn stop(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {
         self.fail(location, key, message);
         self.is_stopped = true;
     }

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
 use skep_base::collections::BTreeMap;
+use skep_model::problem::Problem;
 
 use super::limits;
 use super::reader::Source;
@@ -70,7 +71,7 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    fn fail<T>(&mut self, line: usize, message: impl Into<String>) -> Option<T> {
+    fn fail<T>(&mut self, line: usize, message: impl Into<Problem>) -> Option<T> {
         self.session.fail(&self.source.line(line), "", message);
         None
     }

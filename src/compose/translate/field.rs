@@ -7,6 +7,7 @@ use skep_base::collections::BTreeSet;
 use skep_base::duration::parse_positive_duration;
 use skep_base::units::{parse_cpus, parse_ram};
 use skep_model::engine::Labels;
+use skep_model::problem::Problem;
 
 use crate::diagnostic::Diagnostics;
 use crate::load::scalar::parse_boolean;
@@ -163,13 +164,13 @@ impl<'a> Field<'a> {
         Origin { location: self.node.location.clone(), key: self.path.clone() }
     }
 
-    pub(super) fn error(&self, message: impl Into<String>) {
+    pub(super) fn error(&self, message: impl Into<Problem>) {
         if self.is_needed {
             self.reader.diagnostics.borrow_mut().error(&self.node.location, &self.path, message);
         }
     }
 
-    pub(super) fn warning(&self, message: impl Into<String>) {
+    pub(super) fn warning(&self, message: impl Into<Problem>) {
         if self.is_needed {
             self.reader.diagnostics.borrow_mut().warning(&self.node.location, &self.path, message);
         }
@@ -187,7 +188,7 @@ impl<'a> Field<'a> {
     }
 
     /// Reports an error for this key, and none for the keys below it.
-    pub(super) fn refuse(&self, message: impl Into<String>) {
+    pub(super) fn refuse(&self, message: impl Into<Problem>) {
         self.skip();
         self.error(message);
     }

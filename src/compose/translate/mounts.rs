@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use skep_base::units::parse_ram;
+use skep_model::data_name::DataName;
 use skep_model::engine::container_spec::{BindOptions, Mount, TmpfsOptions, VolumeOptions};
 use skep_model::engine::{Driver, Labels};
 use skep_model::label;
@@ -69,9 +70,9 @@ pub(super) fn inherit(scope: &Scope<'_>, services: &mut [Service]) {
 }
 
 /// The name of the volume that the file calls `key`, if that volume must already exist.
-pub(super) fn external(scope: &Scope<'_>, key: &str) -> Option<(String, Origin)> {
+pub(super) fn external(scope: &Scope<'_>, key: &str) -> Option<(DataName, Origin)> {
     let (definition, name) = scope.definition("volumes", key)?;
-    definition.flag("external").then(|| (name, definition.origin()))
+    definition.flag("external").then(|| (DataName::new(name), definition.origin()))
 }
 
 struct Builder<'a> {
@@ -113,7 +114,7 @@ impl Builder<'_> {
                 });
             }
         }
-        self.standbys.add(item, &mount.source);
+        self.standbys.add(item, &DataName::new(&mount.source));
         Some(mount)
     }
 
@@ -157,7 +158,7 @@ impl Builder<'_> {
         }
         match self.scope.definition("volumes", &mount.source) {
             Some((definition, name)) => {
-                self.standbys.add(&definition, &name);
+                self.standbys.add(&definition, &DataName::new(&name));
                 mount.source = name;
                 self.apply_definition(&definition, &mut options);
             }

@@ -2,6 +2,7 @@
 
 use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
 use skep_model::payload::{PayloadKind, check_name};
+use skep_model::problem::Problem;
 
 use super::Scope;
 use super::field::Field;
@@ -108,12 +109,12 @@ fn content<'a>(
     definition: &Field<'a>,
 ) -> Option<(Field<'a>, Vec<u8>)> {
     if let Some(file) = definition.get("file") {
-        let data = file.parse(|text| {
-            let path = scope.resolve(&file, text);
-            let read = scope.files.read(&path, kind.size_limit());
-            read.map_err(|error| format!("cannot read {}: {error}", path.display()))
-        })?;
-        return Some((file, data));
+        let path = scope.resolve(&file, &file.as_text()?);
+        let data = scope.files.read(&path, kind.size_limit()).inspect_err(|error| {
+            let path = path.display();
+            file.error(Problem::new(format!("cannot read {path}: {error}")).about(path));
+        });
+        return Some((file, data.ok()?));
     }
     if let Some(variable) = definition.get("environment") {
         let data = variable.parse(|name| match scope.project.environment.get(name) {

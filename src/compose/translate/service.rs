@@ -9,6 +9,7 @@ use skep_model::engine::task::TaskSpec;
 use skep_model::image::platform::Platform;
 use skep_model::label;
 use skep_model::name::Name;
+use skep_model::problem::Problem;
 
 use super::field::Field;
 use super::{
@@ -29,7 +30,9 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
     for ((key, field), depends_on) in fields.iter().zip(dependencies) {
         let name = scope.service_name(key);
         if let Err(error) = Name::new(&name) {
-            field.error(format!("invalid service name {name:?}: {error}"));
+            field.error(
+                Problem::new(format!("invalid service name {name:?}: {error}")).about(&name),
+            );
         }
         let is_job = jobs.contains(&name);
         let mut service = translate(scope, field, key, is_job);

@@ -59,7 +59,8 @@ pub(super) fn link(scope: &Scope<'_>, services: &mut [Service]) {
         let next = |name: &&str| target(scope, all.get(name)?, key);
         for (name, node) in all.iter().filter(|it| next(it.0).is_some()) {
             let member = position(name);
-            let refuse = |text: String| member.iter().for_each(|it| fields[*it].1.error(&text));
+            let refuse =
+                |text: String| member.iter().for_each(|it| fields[*it].1.error(text.as_str()));
             // A member of a member joins the same owner.
             let owner = std::iter::successors(next(name), next).take(all.len()).last();
             let Some(owner) = owner.filter(|it| next(it).is_none()).and_then(position) else {

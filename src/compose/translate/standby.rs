@@ -1,12 +1,12 @@
 //! `x-skep.standby` of a volume or a mount.
 
 use skep_base::time::Span;
+use skep_model::data_name::DataName;
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
 use skep_model::label;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::Labels;
 use skep_model::standby::Settings;
-use skep_model::volume::is_bind;
 
 use super::field::Field;
 use crate::node::Value;
@@ -16,12 +16,12 @@ use crate::stack::Standby;
 #[derive(Default)]
 pub(super) struct Standbys {
     pub requested: Vec<Standby>,
-    excluded: Vec<String>,
+    excluded: Vec<DataName>,
 }
 
 impl Standbys {
     /// Reads the key of a mount or a volume. `name` is its volume or bind source.
-    pub(super) fn add(&mut self, owner: &Field<'_>, name: &str) {
+    pub(super) fn add(&mut self, owner: &Field<'_>, name: &DataName) {
         let Some(extensions) = owner.get("x-skep") else { return };
         let Some(field) = extensions.get("standby") else { return };
         let has_options =
@@ -29,7 +29,8 @@ impl Standbys {
         if has_options || extensions.flag("standby") {
             self.requested.push(translate(&field, name));
         } else {
-            self.excluded.push(if is_bind(name) { clean_path(name) } else { name.to_owned() });
+            let cleaned = name.is_bind().then(|| DataName::new(clean_path(name.as_str())));
+            self.excluded.push(cleaned.unwrap_or_else(|| name.clone()));
         }
     }
 
@@ -43,7 +44,7 @@ impl Standbys {
     }
 }
 
-fn translate(field: &Field<'_>, name: &str) -> Standby {
+fn translate(field: &Field<'_>, name: &DataName) -> Standby {
     // A negative duration fails the check below.
     let duration = |key| field.duration(key).map(|it| u64::try_from(it).unwrap_or(u64::MAX));
     let settings = StandbySettings {
@@ -57,11 +58,11 @@ fn translate(field: &Field<'_>, name: &str) -> Standby {
     if let Err(reason) = Settings::from(&settings).check() {
         field.error(reason);
     }
-    if name.is_empty() || name.contains("{{") {
+    if name.as_str().is_empty() || name.as_str().contains("{{") {
         field.error("a standby needs a volume or bind source with a fixed name");
     }
     let request = StandbyRequest {
-        name: name.to_owned(),
+        name: name.clone(),
         node: field.text("node").unwrap_or_default(),
         settings,
         ..StandbyRequest::default()

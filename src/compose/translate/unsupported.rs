@@ -1,6 +1,7 @@
 //! Reports the keys that the translation has not read.
 
 use skep_base::nearest::nearest;
+use skep_model::problem::Problem;
 
 use super::field::Field;
 use crate::node::Value;
@@ -81,9 +82,10 @@ pub(super) fn report(field: &Field<'_>) {
             let hint = suggestion
                 .map(|suggestion| format!(" (did you mean {suggestion:?}?)"))
                 .unwrap_or_default();
-            child.error(format!(
-                "skep has no such setting here{hint}: see 'skep help compose-keys'"
-            ));
+            child.error(
+                Problem::new(format!("skep has no such setting here{hint}"))
+                    .run("see", "skep help compose-keys"),
+            );
         } else if key.starts_with("x-") || is_unset(&child) {
             // Other tools' extensions, and values that ask for nothing.
         } else if let Some(reason) = lookup(IGNORED_KEYS, key) {

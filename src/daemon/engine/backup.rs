@@ -74,8 +74,8 @@ impl Backups<'_> {
     ) -> Result<NodeId, RequestError> {
         let store = decode(&snapshot)?;
         drop(snapshot);
-        let advertise =
-            mdns::resolve_advertise_address(&advertise).map_err(RequestError::Invalid)?;
+        let advertise = mdns::resolve_advertise_address(&advertise)
+            .map_err(|reason| RequestError::Invalid(reason.into()))?;
         self.check_restorable(&store, is_takeover)?;
         let survivor = self.survivor(&store)?;
         if !force {
@@ -100,10 +100,13 @@ impl Backups<'_> {
 
 pub(super) fn decode(snapshot: &[u8]) -> Result<Store, RequestError> {
     Store::restore(snapshot).map_err(|err| {
-        RequestError::Invalid(format!(
-            "cannot restore this backup; if a newer release wrote it, upgrade skep on this \
+        RequestError::Invalid(
+            format!(
+                "cannot restore this backup; if a newer release wrote it, upgrade skep on this \
              host: {}",
-            error_chain::format(&err)
-        ))
+                error_chain::format(&err)
+            )
+            .into(),
+        )
     })
 }

@@ -75,8 +75,8 @@ impl Membership for Handle {
     }
 
     fn init(&self, mut request: InitRequest) -> Result<NodeId, RequestError> {
-        request.advertise =
-            mdns::resolve_advertise_address(&request.advertise).map_err(RequestError::Invalid)?;
+        request.advertise = mdns::resolve_advertise_address(&request.advertise)
+            .map_err(|reason| RequestError::Invalid(reason.into()))?;
         self.send_request(|reply_tx| Request::Init { request, reply_tx })
     }
 

@@ -15,6 +15,7 @@ use skep_model::engine::diagnosis::{
     KIND_PORT, KIND_STALLED, Warning,
 };
 use skep_model::engine::usage::Usage;
+use skep_model::problem::Problem;
 use skep_model::protocol::control::DataplaneStats;
 use skep_model::protocol::route::ListenKey;
 pub use skep_os::time_zone::zone_rule;
@@ -79,23 +80,46 @@ pub trait LocalNode {
 
 impl Handle {
     /// Describes the containers that stay paused, and the pulls that hang.
-    fn stalls(&self) -> Vec<String> {
+    fn stalls(&self) -> Vec<Problem> {
         let paused = self.runtime().paused_for(Duration::from_secs(PAUSE_MINUTES_MAX * 60));
         let tasks = if paused.is_empty() { Ok(Vec::new()) } else { self.local_tasks() };
         let paused = tasks.into_iter().flatten().filter(|it| paused.contains(&it.id)).map(|task| {
-            format!(
-                "container {0} has been paused for over {PAUSE_MINUTES_MAX} minutes: resume it with \
-                 'skep unpause {0}', or stop it",
-                task.display_name()
-            )
+            let name = task.display_name();
+            Problem::new(format!(
+                "container {name} has been paused for over {PAUSE_MINUTES_MAX} minutes"
+            ))
+            .about(&task.service_name)
+            .mention("resume it with", format!("skep unpause {name}"))
+            .advise(", or stop it")
         });
         let pulls = self.shared.host.images.stalled_pulls().into_iter().map(|image| {
-            format!(
+            Problem::new(format!(
                 "the pull of {image} makes no progress: check this node's network and the registry"
-            )
+            ))
         });
         paused.chain(pulls).collect()
     }
+}
+
+fn port_warning(RefusedPort { key, reason }: RefusedPort) -> Warning {
+    let text = format!("port {key} is not published on this node: {reason}");
+    let mut warning = Warning::new(KIND_PORT, text);
+    warning.port = ListenKey::any(key.port, key.protocol).to_string();
+    warning.reason = warning.details.record(reason);
+    warning
+}
+
+fn kill_switch_warning(service: String) -> Warning {
+    let cause = format!(
+        "the kill switch of service {service} blocks the containers that share its network, and it \
+         has had no tunnel so far"
+    );
+    let problem = Problem::new(cause)
+        .about(&service)
+        .mention("check", format!("skep service logs {service}"))
+        .advise(", or if it is no VPN client, deploy it with 'x-skep: {kill_switch: false}'")
+        .advise(" (for 'skep run': --label skep.kill-switch=false)");
+    Warning { service, ..Warning::new(KIND_KILL_SWITCH, problem) }
 }
 
 impl LocalNode for Handle {
@@ -112,12 +136,7 @@ impl LocalNode for Handle {
         // The user may just have freed a port.
         let rebind = self.shared.host.rebind.lock().clone().filter(|_| !refused.is_empty());
         let refused = rebind.and_then(|rebind| rebind()).unwrap_or(refused);
-        let ports = refused.iter().map(|RefusedPort { key, reason }| Warning {
-            kind: KIND_PORT.to_owned(),
-            text: format!("port {key} is not published on this node: {reason}"),
-            port: ListenKey::any(key.port, key.protocol).to_string(),
-            ..Warning::default()
-        });
+        let ports = refused.into_iter().map(port_warning);
         let refusal = self.shared.session_rejection.read().clone();
         let disk = self.shared.host.images.disk_space().ok().and_then(image_gc::warning);
         let network = self.shared.host.net.warnings();
@@ -132,15 +151,8 @@ impl LocalNode for Handle {
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))
             .then(|| Warning::new(KIND_MEMORY_LIMIT, prerequisites::memory_warning()));
-        let blocked = self.shared.host.net.owners_without_tunnel().into_iter().map(|service| {
-            let text = format!(
-                "the kill switch of service {service} blocks the containers that share its network, \
-                 and it has had no tunnel so far: check 'skep service logs {service}', or if it is \
-                 no VPN client, deploy it with 'x-skep: {{kill_switch: false}}' (for 'skep run': \
-                 --label skep.kill-switch=false)"
-            );
-            Warning { service, ..Warning::new(KIND_KILL_SWITCH, text) }
-        });
+        let blocked =
+            self.shared.host.net.owners_without_tunnel().into_iter().map(kill_switch_warning);
         let stalled = self.stalls().into_iter().map(|text| Warning::new(KIND_STALLED, text));
         network
             .chain(ports)

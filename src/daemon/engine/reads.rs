@@ -41,7 +41,7 @@ impl Handle {
                     return Err(RequestError::Refused(CommandError::Storage(format!(
                         "{disk_error}; reading from the leader failed too ({reason}), so run the \
                          command on another manager"
-                    ))));
+                    ).into())));
                 }
             }
         }

@@ -14,6 +14,7 @@ use skep_logic::store::Store;
 use skep_model::address::stored_address;
 use skep_model::engine::restore::TakeoverPlan;
 use skep_model::node::{Node, NodeState};
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::Call;
 use skep_os::{clock, entropy};
 
@@ -37,28 +38,29 @@ impl Backups<'_> {
     pub fn plan_takeover(self, snapshot: &[u8]) -> Result<TakeoverPlan, RequestError> {
         let backup = (!snapshot.is_empty()).then(|| decode(snapshot)).transpose()?;
         backup.iter().try_for_each(|it| self.check_cluster(it))?;
-        let (local, mut plan) = match (self.0.swarm(), backup) {
-            (SwarmState::Active { manager: true, node, .. }, _) => {
-                (node, self.plan_on_manager(node)?)
-            }
-            (_, Some(mut store)) => {
-                let survivor = self.survivor(&store)?;
-                takeover::restore_on(&mut store, &survivor, clock::wall())
-                    .map_err(RequestError::Backup)?;
-                let presence = probe_without_managers(&store, survivor.id, "")?;
-                let plan = takeover::plan(&store, survivor.id, &presence);
-                (survivor.id, TakeoverPlan { needs_restore: true, ..plan })
-            }
-            (_, None) => {
-                self.survivor(&Store::default())?;
-                return Err(RequestError::Invalid(
-                    "this node is not a manager: take over on one, or here from a backup with 'skep \
-                     takeover FILE'. If you have neither, run 'skep leave' and 'skep init', which \
-                     keep this node's data and standby copies, and deploy again"
-                        .to_owned(),
+        let (local, mut plan) =
+            match (self.0.swarm(), backup) {
+                (SwarmState::Active { manager: true, node, .. }, _) => {
+                    (node, self.plan_on_manager(node)?)
+                }
+                (_, Some(mut store)) => {
+                    let survivor = self.survivor(&store)?;
+                    takeover::restore_on(&mut store, &survivor, clock::wall())
+                        .map_err(RequestError::Backup)?;
+                    let presence = probe_without_managers(&store, survivor.id, "")?;
+                    let plan = takeover::plan(&store, survivor.id, &presence);
+                    (survivor.id, TakeoverPlan { needs_restore: true, ..plan })
+                }
+                (_, None) => {
+                    self.survivor(&Store::default())?;
+                    return Err(RequestError::Invalid(
+                    Problem::new("this node is not a manager")
+.mention("take over on one, or here from a backup with", "skep takeover FILE")
+.mention(". If you have neither, run", "skep leave").mention(" and", "skep init")
+.advise(", which keep this node's data and standby copies, and deploy again"),
                 ));
-            }
-        };
+                }
+            };
         for promotion in plan.promotions.iter_mut().filter(|it| it.node_id == local.to_string()) {
             let standbys = self.0.data_store().standbys();
             let shutdown = promotion.data.iter().find_map(|it| standbys.holder_shutdown(it));
@@ -73,9 +75,10 @@ impl Backups<'_> {
         let store = self.store()?;
         if store.cluster().is_none() {
             return Err(RequestError::Invalid(
-                "this manager has not received the swarm's state yet: take over on another one, or \
-                 run 'skep leave --force' and 'skep restore FILE' here, and then 'skep takeover'"
-                    .to_owned(),
+                Problem::new("this manager has not received the swarm's state yet")
+                    .mention("take over on another one, or run", "skep leave --force")
+                    .mention(" and", "skep restore FILE")
+                    .mention(" here, and then", "skep takeover"),
             ));
         }
         let mut presence = probe(&store, local)?;
@@ -109,7 +112,7 @@ impl Backups<'_> {
             SwarmState::Active { cluster, .. }
                 if backup.cluster().is_none_or(|it| it.id != cluster) =>
             {
-                Err(RequestError::Backup("it is of another swarm than this node".to_owned()))
+                Err(RequestError::Backup("it is of another swarm than this node".into()))
             }
             _ => Ok(()),
         }
@@ -172,12 +175,9 @@ pub(super) fn probe_without_managers(
     let presence = probe(store, local)?;
     let manager = store.nodes().find(|it| presence.get(&it.id) >= Some(&Presence::Manager));
     manager.map_or(Ok(presence), |node| {
-        Err(RequestError::Invalid(format!(
-            "manager {} of this swarm still runs at {}, and a restore would discard its newer state. \
-             If it has no quorum, run 'skep takeover' on it{hint}",
-            node.display_name(),
-            stored_address(node)
-        )))
+        let cause = format!("manager {} of this swarm still runs at {}, and a restore would discard its newer state.", node.display_name(), stored_address(node));
+let problem = Problem::new(cause).separated_by(" ").mention("If it has no quorum, run", "skep takeover").advise(format!(" on it{hint}"));
+Err(RequestError::Invalid(problem))
     })
 }
 
@@ -190,10 +190,10 @@ fn new_id() -> Result<NodeId, RequestError> {
 /// Dials the other nodes at once, with a temporary certificate from the store's CA.
 fn probe(store: &Store, local: NodeId) -> Result<BTreeMap<NodeId, Presence>, RequestError> {
     let credentials = certificates::restored_credentials(store, new_id()?)
-        .map_err(|err| RequestError::Backup(error_chain::format(&err)))?;
+        .map_err(|err| RequestError::Backup(error_chain::format(&err).into()))?;
     let endpoint = Trust::new(credentials.roots().to_vec())
         .and_then(|trust| Endpoint::new(&credentials, trust, Clocks::default()))
-        .map_err(|err| RequestError::Backup(error_chain::format(&err)))?;
+        .map_err(|err| RequestError::Backup(error_chain::format(&err).into()))?;
     let executor = smol::LocalExecutor::new();
     let others = store.nodes().filter(|it| it.id != local);
     let probes = others

@@ -73,7 +73,7 @@ impl<'a> Upgrader<'a> {
 
     fn check_allowed(self) -> Result<(), RequestError> {
         let refusal = self.refusal().map_err(RequestError::Host)?;
-        refusal.map_or(Ok(()), |reason| Err(RequestError::Invalid(reason.to_owned())))
+        refusal.map_or(Ok(()), |reason| Err(RequestError::Invalid(reason.into())))
     }
 
     /// Reads the configuration file again, so that opting out needs no restart.

@@ -17,11 +17,13 @@ use skep_host::data::snapshot::Snapshot;
 use skep_host::runtime::Runtime;
 use skep_host::runtime::pause::Pause;
 use skep_logic::node::COMMAND_TIMEOUT_SECS;
+use skep_model::data_name::DataName;
 use skep_model::engine::Labels;
 use skep_model::engine::standby::DetachedCopy;
 use skep_model::engine::volume::{DataStatus, Fingerprint};
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::local_volume::{Volume, VolumeUsage};
+use skep_model::problem::Problem;
 use skep_model::restore_point::Point;
 use skep_model::standby::NodeAction;
 
@@ -36,13 +38,13 @@ pub trait Volumes {
     fn volumes(&self) -> Result<Vec<Volume>, HostError>;
 
     /// Names of the volumes that no task on this node uses.
-    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError>;
+    fn unused_volumes(&self) -> Result<BTreeSet<DataName>, HostError>;
 
     /// On a worker: asks a manager which of these volumes services refer to.
     ///
     /// # Errors
     /// When no manager responds, or it runs an older release.
-    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError>;
+    fn query_volumes(&self, names: BTreeSet<DataName>) -> Result<BTreeSet<DataName>, RequestError>;
 
     /// Creates a volume, or returns the existing one with that name.
     ///
@@ -50,7 +52,7 @@ pub trait Volumes {
     /// If the name or the driver options are invalid, or on an I/O error.
     fn volume_create(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &Labels,
         options: &Labels,
     ) -> Result<Volume, HostError>;
@@ -59,7 +61,7 @@ pub trait Volumes {
     ///
     /// # Errors
     /// If the volume is in use, or on an I/O error.
-    fn volume_remove(&self, name: &str, even_if_frozen: bool) -> Result<u64, HostError>;
+    fn volume_remove(&self, name: &DataName, even_if_frozen: bool) -> Result<u64, HostError>;
 
     /// Serves one request of the leader that moves a volume.
     fn serve_volume_transfer(&self, socket: &UnixStream);
@@ -73,11 +75,11 @@ impl Volumes for Handle {
         Ok(self.data_store().volumes().list()?)
     }
 
-    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError> {
+    fn unused_volumes(&self) -> Result<BTreeSet<DataName>, HostError> {
         Ok(self.data_store().unused_volumes(self.runtime())?)
     }
 
-    fn query_volumes(&self, names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+    fn query_volumes(&self, names: BTreeSet<DataName>) -> Result<BTreeSet<DataName>, RequestError> {
         let (reply_tx, reply_rx) = sync_channel(1);
         self.rpc()?.query_volumes(names, reply_tx);
         wait_for_reply(&reply_rx, COMMAND_TIMEOUT_SECS)
@@ -85,14 +87,14 @@ impl Volumes for Handle {
 
     fn volume_create(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &Labels,
         options: &Labels,
     ) -> Result<Volume, HostError> {
         Ok(self.data_store().volumes().create(name, labels, options)?)
     }
 
-    fn volume_remove(&self, name: &str, even_if_frozen: bool) -> Result<u64, HostError> {
+    fn volume_remove(&self, name: &DataName, even_if_frozen: bool) -> Result<u64, HostError> {
         if !even_if_frozen {
             self.data_store().volumes().transfers().check_not_frozen(name)?;
         }
@@ -131,10 +133,9 @@ pub struct VolumeData<'a> {
 }
 
 impl<'a> VolumeData<'a> {
-    /// Describes a volume, or a bind source if `name` is an absolute path.
     pub fn status(
         self,
-        name: &str,
+        name: &DataName,
         measure: bool,
         with_version: bool,
     ) -> Result<DataStatus, HostError> {
@@ -146,42 +147,42 @@ impl<'a> VolumeData<'a> {
         self.store.standbys().detached_copies()
     }
 
-    pub fn change_detached(self, name: &str, action: NodeAction) -> Result<(), HostError> {
+    pub fn change_detached(self, name: &DataName, action: NodeAction) -> Result<(), HostError> {
         self.store
             .standbys()
             .change_detached(name, action, self.runtime)
-            .map_err(|error| conflict(error.to_string()))
+            .map_err(|error| conflict(Problem::from_error(&error)))
     }
 
     pub fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
         Ok(self.store.volume_usage(self.runtime)?)
     }
 
-    pub fn remove_staging_copy(self, name: &str) -> Result<(), HostError> {
+    pub fn remove_staging_copy(self, name: &DataName) -> Result<(), HostError> {
         Ok(self.store.moves().remove_staging_copy(name)?)
     }
 
-    pub fn restore_points(self, name: &str) -> Vec<Point> {
+    pub fn restore_points(self, name: &DataName) -> Vec<Point> {
         self.store.standbys().restore_points(name)
     }
 
     pub fn restore_into(
         self,
-        name: &str,
+        name: &DataName,
         point: u64,
-        new: &str,
+        new: &DataName,
         allows_damage: bool,
     ) -> Result<(), HostError> {
         self.store
             .standbys()
             .restore_into(name, point, new, allows_damage)
-            .map_err(|error| conflict(error.to_string()))
+            .map_err(|error| conflict(Problem::from_error(&error)))
     }
 
     /// Returns whether the import created the volume, or why the archive cannot be extracted.
     pub fn import(
         self,
-        name: &str,
+        name: &DataName,
         archive: &mut dyn Read,
         mode: ImportMode,
     ) -> Result<Result<bool, ArchiveError>, HostError> {
@@ -192,31 +193,31 @@ impl<'a> VolumeData<'a> {
     /// aside, or why the archive cannot be extracted.
     pub fn merge(
         self,
-        name: &str,
+        name: &DataName,
         archive: &mut dyn Read,
         baseline: Option<&Fingerprint>,
     ) -> Result<Result<Option<PathBuf>, ArchiveError>, HostError> {
         split_import_error(self.store.importer(self.runtime).merge_bind(name, archive, baseline))
     }
 
-    pub fn set_baseline(self, name: &str, baseline: Fingerprint) -> Result<(), HostError> {
+    pub fn set_baseline(self, name: &DataName, baseline: Fingerprint) -> Result<(), HostError> {
         Ok(self.store.volumes().baselines().set(name, Some(baseline))?)
     }
 
     /// Opens volumes for an export, and estimates the size of each archive.
-    pub fn open(self, names: &[String]) -> Result<(Vec<u64>, Export<'static>), HostError> {
-        let open = |name: &String| Ok((name.clone(), self.store.volumes().open_content(name)?));
+    pub fn open(self, names: &[DataName]) -> Result<(Vec<u64>, Export<'static>), HostError> {
+        let open = |name: &DataName| Ok((name.clone(), self.store.volumes().open_content(name)?));
         let contents = names.iter().map(open).collect::<Result<Vec<_>, HostError>>()?;
         let sizes = contents.iter().map(|it| Backup::estimate(&it.1.path, &[])).collect();
         Ok((sizes, Export { contents, pause: None, snapshot: None }))
     }
 
-    pub fn has_writers(self, name: &str) -> Result<bool, HostError> {
-        Ok(!self.runtime.running_writers(&[name.to_owned()])?.is_empty())
+    pub fn has_writers(self, name: &DataName) -> Result<bool, HostError> {
+        Ok(!self.runtime.running_writers(std::slice::from_ref(name))?.is_empty())
     }
 
     /// Lets `export` read a temporary copy of these volumes.
-    pub fn take_snapshot(self, names: &[String], export: &mut Export<'a>) -> Result<(), String> {
+    pub fn take_snapshot(self, names: &[DataName], export: &mut Export<'a>) -> Result<(), String> {
         let snapshot =
             self.store.snapshot(names, self.runtime).map_err(|error| error.to_string())?;
         export.snapshot = Some((names.to_vec(), snapshot));
@@ -226,7 +227,7 @@ impl<'a> VolumeData<'a> {
     /// Pauses the writers of these volumes until `export` is dropped, and returns their tasks.
     pub fn pause_writers(
         self,
-        names: &[String],
+        names: &[DataName],
         export: &mut Export<'a>,
     ) -> Result<Vec<TaskId>, HostError> {
         Ok(export.pause.insert(self.runtime.pause_writers(names)?).tasks().to_vec())
@@ -235,10 +236,10 @@ impl<'a> VolumeData<'a> {
 
 /// The volumes that are being exported.
 pub struct Export<'a> {
-    contents: Vec<(String, VolumeContent)>,
+    contents: Vec<(DataName, VolumeContent)>,
     pause: Option<Pause<'a>>,
     /// With the names that it has.
-    snapshot: Option<(Vec<String>, Snapshot)>,
+    snapshot: Option<(Vec<DataName>, Snapshot)>,
 }
 
 impl_debug!(Export<'_> { .. });
@@ -254,9 +255,7 @@ impl Export<'_> {
     /// Renews the pause. Fails if the archive would be inconsistent.
     pub fn check_unchanged(&self) -> Result<(), HostError> {
         if !self.contents.iter().all(|it| it.1.is_current()) {
-            return Err(conflict(
-                "the volume was removed or replaced during the export".to_owned(),
-            ));
+            return Err(conflict("the volume was removed or replaced during the export"));
         }
         self.pause.as_ref().map_or(Ok(()), Pause::renew).map_err(|error| {
             let cause = error_chain::format(&error);
@@ -265,6 +264,6 @@ impl Export<'_> {
     }
 }
 
-const fn conflict(message: String) -> HostError {
-    HostError { kind: ErrorKind::Conflict, message }
+fn conflict(problem: impl Into<Problem>) -> HostError {
+    HostError { kind: ErrorKind::Conflict, problem: problem.into() }
 }

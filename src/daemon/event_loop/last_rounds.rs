@@ -11,6 +11,7 @@ use skep_base::id::NodeId;
 use skep_logic::node::io::Input;
 use skep_logic::standby;
 use skep_logic::worker_session::ShutdownReason;
+use skep_model::data_name::DataName;
 use skep_model::protocol::peer::Refusal;
 
 use super::{EventLoop, Exit};
@@ -32,7 +33,7 @@ impl EventLoop {
     }
 
     /// Returns whether [`Event::LastRoundsEnded`] follows.
-    fn start_last_rounds(&mut self, data: Vec<String>) -> bool {
+    fn start_last_rounds(&mut self, data: Vec<DataName>) -> bool {
         self.executor.close();
         let (host, events) = (Arc::clone(&self.host), self.shared.events.clone());
         let (rpc, node) = (self.rpc.client(), self.identity.node);

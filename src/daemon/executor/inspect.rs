@@ -8,6 +8,7 @@ use skep_base::time::Wall;
 use skep_host::data::volume::Volumes;
 use skep_host::runtime::{ContainerInputs, ImageView};
 use skep_logic::template;
+use skep_model::data_name::DataName;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::ImageConfig;
 use skep_model::service::{ContainerSpec, Labels, Mount, MountKind};
@@ -62,7 +63,7 @@ impl ContainerDetails {
         let spec = apply_image(task.container_id(), spec, config);
         let volume_path = |mount: &Mount| {
             let MountKind::Volume { name, .. } = &mount.kind else { return None };
-            Some((name.clone(), host.data_store.volumes().get(name)?.mountpoint))
+            Some((name.clone(), host.data_store.volumes().get(&DataName::new(name))?.mountpoint))
         };
         Self {
             volume_paths: spec.mounts.iter().filter_map(volume_path).collect(),
@@ -117,7 +118,7 @@ fn apply_image(task: TaskId, container: ContainerSpec, config: ImageConfig) -> C
         if let MountKind::Volume { name, .. } = &mut mount.kind
             && name.is_empty()
         {
-            *name = Volumes::anonymous_name(task, &mount.target);
+            *name = Volumes::anonymous_name(task, &mount.target).to_string();
         }
     }
     spec

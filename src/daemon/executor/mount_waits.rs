@@ -43,7 +43,7 @@ impl MountWaits {
                 outcome
             }
             Err(cause) => {
-                let err = format!("{err}; cannot start a thread: {cause}");
+                let err = err.clone().suffixed(&format!("; cannot start a thread: {cause}"));
                 Outcome::Failed { err, temporary: true, starting: false }
             }
         }

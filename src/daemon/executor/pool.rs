@@ -234,7 +234,7 @@ impl ActionPool {
             cancelled.store(true, Ordering::Relaxed);
         }
         let err = "the task is no longer needed".to_owned();
-        let outcome = Outcome::Failed { err, temporary: true, starting: false };
+        let outcome = Outcome::Failed { err: err.into(), temporary: true, starting: false };
         Some(Input::ActionFinished { task, outcome })
     }
 

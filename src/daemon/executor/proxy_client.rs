@@ -327,5 +327,5 @@ impl ProxyClientThread {
 }
 
 fn refused(key: &ListenKey, reason: String) -> RefusedPort {
-    RefusedPort { key: *key, reason }
+    RefusedPort { key: *key, reason: reason.into() }
 }

@@ -8,6 +8,7 @@ use async_io::Timer;
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
+use skep_model::data_name::DataName;
 use smol::future::or;
 
 use crate::host::Host;
@@ -37,7 +38,11 @@ impl Host {
     /// Stops the writers of `data`, or else all containers. Kills those that exceed their grace
     /// period, and gives up at `deadline`.
     /// Returns whether all have exited.
-    pub(crate) async fn stop_containers(&self, data: Option<&[String]>, deadline: Instant) -> bool {
+    pub(crate) async fn stop_containers(
+        &self,
+        data: Option<&[DataName]>,
+        deadline: Instant,
+    ) -> bool {
         let exits = self.runtime.events();
         let mut progress: BTreeMap<TaskId, StopProgress> = BTreeMap::new();
         loop {
@@ -78,7 +83,7 @@ impl Host {
         }
     }
 
-    fn running_containers(&self, data: Option<&[String]>) -> Result<Vec<TaskId>, RuntimeError> {
+    fn running_containers(&self, data: Option<&[DataName]>) -> Result<Vec<TaskId>, RuntimeError> {
         if let Some(data) = data {
             return self.runtime.running_writers(data);
         }

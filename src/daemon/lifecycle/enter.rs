@@ -64,12 +64,15 @@ fn check_pools(bootstrap: &BootstrapOptions, routes: &[Subnet]) -> Result<(), Re
     }
     let text =
         |blocks: &[Subnet]| blocks.iter().map(Subnet::to_string).collect::<Vec<_>>().join(", ");
-    Err(RequestError::Invalid(format!(
-        "the default address pool {} has no free /{prefix} subnets outside this \
+    Err(RequestError::Invalid(
+        format!(
+            "the default address pool {} has no free /{prefix} subnets outside this \
          host's routes ({}); choose another with --default-addr-pool",
-        text(&bootstrap.pools),
-        text(routes)
-    )))
+            text(&bootstrap.pools),
+            text(routes)
+        )
+        .into(),
+    ))
 }
 
 /// Waits until this host has become a node. Returns `None` if the daemon is stopping.

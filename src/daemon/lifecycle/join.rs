@@ -68,7 +68,7 @@ impl Host {
         attempt: &mut Option<JoinAttempt>,
     ) -> Result<(Identity, Role), RequestError> {
         let token: JoinToken =
-            request.token.parse().map_err(|err| RequestError::Invalid(format!("{err}")))?;
+            request.token.parse().map_err(|err| RequestError::Invalid(format!("{err}").into()))?;
         let chosen = identity::join_addresses(&request.advertise, &request.listen);
         let (advertise, listen) = chosen.map_err(|reason| {
             // Just after boot the interface may have no address yet, so that error is retryable.
@@ -77,13 +77,11 @@ impl Host {
                 Some(interface) => {
                     RequestError::Join(format!("interface {interface} has no address yet"))
                 }
-                None => RequestError::Invalid(reason),
+                None => RequestError::Invalid(reason.into()),
             }
         })?;
         if request.managers.is_empty() {
-            return Err(RequestError::Invalid(
-                "specify a manager to join, as HOST:PORT".to_owned(),
-            ));
+            return Err(RequestError::Invalid("specify a manager to join, as HOST:PORT".into()));
         }
         let current = JoinAttempt::reuse_or_new(&request.token, attempt.take())?;
         let key = &mut attempt.insert(current).key;
@@ -208,7 +206,7 @@ async fn join_any(
             return Err(if retryable {
                 RequestError::Join(reason)
             } else {
-                RequestError::JoinRefused(reason)
+                RequestError::JoinRefused(reason.into())
             });
         }
         last_error.set(failed.map_or_else(String::new, |reason| format!(" ({reason})")));

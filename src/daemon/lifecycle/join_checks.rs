@@ -10,6 +10,7 @@ use skep_host::peers::{
 };
 use skep_host::pki::{Credentials, Trust};
 use skep_model::node::Role;
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal};
 
 use crate::rpc::dial_back;
@@ -22,7 +23,7 @@ pub(super) async fn check_addresses(
     issued: &JoinCredentials,
     advertise: &str,
     listen: &str,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     check_advertised_address(issued).await?;
     if issued.credentials.verified().identity.role == Role::Worker {
         return Ok(());
@@ -36,7 +37,7 @@ pub(super) async fn check_addresses(
                 "the leader cannot connect to this node on port {port}/tcp of {host}, and a manager \
                  must accept connections. This node has not joined. Open or forward that port, correct \
                  --advertise-addr, or join with the worker token, which needs no open port"
-            ))
+            ).into())
         }
         // An older leader lacks the call.
         Err(err) => {
@@ -69,19 +70,23 @@ async fn is_reachable(
 
 /// Verifies that this node reaches the leader at its advertised address, which all later
 /// connections use. A cloud VM has only its private address on its interface.
-async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), String> {
+async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), Problem> {
     let JoinCredentials { credentials, managers, leader, .. } = issued;
     let is_elsewhere = |it: &&ManagerAddress| it.node == leader.node && it != &leader;
     let Some(advertised) = managers.iter().find(is_elsewhere) else { return Ok(()) };
     let Err(reason) = open_session(credentials, advertised).await else { return Ok(()) };
     let (reached, advertised) = (&leader.address, &advertised.address);
-    Err(format!(
+    let cause = format!(
         "the leader responds at {reached}, but tells its nodes to use {advertised}, where this node \
          cannot reach it: {reason}. This node has not joined. Each manager must advertise an address \
-         that all nodes can reach. If the swarm has one manager and all its other nodes can reach \
-         {reached}, run 'skep init --force-new-cluster --advertise-addr {reached}' on it, which keeps \
-         all services, and join again. Otherwise give this node a route to {advertised}"
-    ))
+         that all nodes can reach."
+    );
+    Err(Problem::new(cause)
+        .separated_by(" ")
+        .advise(format!("If the swarm has one manager and all its other nodes can reach {reached}"))
+        .mention(", run", format!("skep init --force-new-cluster --advertise-addr {reached}"))
+        .advise(" on it, which keeps all services, and join again")
+        .advise(format!(". Otherwise give this node a route to {advertised}")))
 }
 
 /// Asks the leader to remove a node that joined but cannot start. If this fails, an operator must

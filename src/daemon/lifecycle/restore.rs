@@ -68,7 +68,7 @@ fn prepare(store: &mut Store, node: &ReturningNode) -> Result<Credentials, Reque
     let now = clock::wall().max(clock::build_time());
     takeover::restore_on(store, node, now).map_err(RequestError::Backup)?;
     certificates::restored_credentials(store, node.id)
-        .map_err(|err| RequestError::Backup(error_chain::format(&err)))
+        .map_err(|err| RequestError::Backup(error_chain::format(&err).into()))
 }
 
 /// With autolock, the keys are never on disk in plaintext.

@@ -15,6 +15,7 @@ use skep_logic::manager::Manager;
 use skep_logic::manager::wire::{self, CommandResponse, ForwardedCommand};
 use skep_logic::node::Node;
 use skep_logic::node::io::{CommandResult, Input};
+use skep_model::problem::Problem;
 
 use crate::error::{RequestError, Responder, reply};
 use crate::rpc::{Rpc, respond};
@@ -49,7 +50,7 @@ impl Callers {
         bytes: &[u8],
         responder: Sender<Vec<u8>>,
     ) -> Option<Input> {
-        let invalid = |err| Err(CommandError::Invalid(error_chain::format(&err)));
+        let invalid = |err| Err(CommandError::Invalid(error_chain::format(&err).into()));
         let refuse = |err| respond_to_manager(&responder, node, invalid(err));
         let ForwardedCommand { request, command } =
             wire::decode_command(bytes).map_err(refuse).ok()?;
@@ -63,14 +64,14 @@ impl Callers {
         request: RequestId,
         result: CommandResult,
         node: &Node,
-        advice: impl FnOnce(&Manager) -> String,
+        advice: impl FnOnce(&Manager) -> Problem,
     ) {
         let explain = |error| match (&error, node.manager()) {
             (CommandError::NotLeader { leader: None }, Some(manager)) => {
-                RequestError::NoQuorum(error, format!(" {}", advice(manager)))
+                RequestError::NoQuorum(error, advice(manager).prefixed(" "))
             }
             (CommandError::Unavailable, Some(manager)) if manager.raft().leader().is_none() => {
-                RequestError::NoQuorum(error, format!(". {}", advice(manager)))
+                RequestError::NoQuorum(error, advice(manager).prefixed(". "))
             }
             _ => RequestError::Refused(error),
         };
@@ -110,13 +111,14 @@ pub(crate) fn forward(
         // Without a session the leader's level is unknown.
         Err(CodecError::Wire(WireError::Level { .. })) if level.is_none() => not_sent,
         Err(CodecError::Wire(WireError::Level { needed, .. })) => {
-            CommandError::Precondition(format!(
-                "this change needs feature level {needed}: upgrade skep on manager {}, then run \
-                 'skep upgrade --finalize'",
-                manager.node_name(leader)
-            ))
+            let manager = manager.node_name(leader);
+            let problem = Problem::new(format!("this change needs feature level {needed}")).run(
+                format!("upgrade skep on manager {manager}, then run"),
+                "skep upgrade --finalize",
+            );
+            CommandError::Precondition(problem)
         }
-        Err(err) => CommandError::Invalid(error_chain::format(&err)),
+        Err(err) => CommandError::Invalid(error_chain::format(&err).into()),
     };
     Some(Input::ForwardEnded(request, Some(Err(error))))
 }
@@ -124,7 +126,9 @@ pub(crate) fn forward(
 /// Decodes the leader's response to a forwarded command.
 pub(crate) fn decode_response(bytes: &[u8]) -> CommandResult {
     let invalid = |err| error_chain::with_context("cannot decode the leader's response", &err);
-    wire::decode_response(bytes).map_err(|err| CommandError::Busy(invalid(err)))?.into_reply()
+    wire::decode_response(bytes)
+        .map_err(|err| CommandError::Busy(invalid(err).into()))?
+        .into_reply()
 }
 
 /// The feature level that every manager supports.

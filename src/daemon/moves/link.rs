@@ -1,4 +1,4 @@
-//! Both ends of a connection that carries the protocol of `host::transfer`.
+//! Both ends of a connection that carries the protocol of `skep_transfer`.
 
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -7,7 +7,6 @@ use skep_base::id::{ClusterId, NodeId};
 use skep_logic::volume_moves::io::Failure;
 use skep_model::event::{Event, Kind, Scope};
 use skep_model::standby::{FailureKind, NodeAction, NodeRequest};
-use skep_model::volume::is_bind;
 use skep_transfer::{
     FrameReader, Message, Operation, PassError, WITH_ROUNDS, round_features, write_frame,
 };
@@ -78,9 +77,10 @@ pub(super) fn failure(node: NodeId, response: Result<Message, PassError>, data: 
     let sent = str::from_utf8(data).ok().and_then(FailureKind::from_name);
     let refused = |kind, text| Failure::Refused(node, kind, text);
     match response {
-        Ok(Message::Busy(text)) | Err(PassError::Busy(text)) => Failure::Unavailable(node, text),
-        Ok(Message::Failed(text)) => refused(FailureKind::decode(sent, &text), text),
-        Ok(_) => refused(FailureKind::Other, "it sent an unexpected response".to_owned()),
+        Ok(Message::Busy(text)) => Failure::Unavailable(node, text.into()),
+        Err(PassError::Busy(problem)) => Failure::Unavailable(node, problem),
+        Ok(Message::Failed(text)) => refused(FailureKind::decode(sent, &text), text.into()),
+        Ok(_) => refused(FailureKind::Other, "it sent an unexpected response".into()),
         Err(PassError::Failed(text)) => refused(FailureKind::Other, text),
         Err(PassError::FailedWith(kind, text)) => refused(kind, text),
         Err(PassError::Connection(_)) => Failure::Disconnected(node),
@@ -93,11 +93,11 @@ pub(crate) fn serve(host: &Host, cluster: ClusterId, socket: &UnixStream) {
         return;
     };
     let action = match request.operation {
-        _ if is_bind(&request.volume) => return,
+        _ if request.volume.is_bind() => return,
         Operation::Publish => "create",
         Operation::RemoveSource => "destroy",
         _ => return,
     };
-    let event = Event::new(Kind::Volume, Scope::Local, action, &request.volume);
+    let event = Event::new(Kind::Volume, Scope::Local, action, request.volume.as_str());
     host.event_log.publish([event.with("driver", "local")]);
 }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use skep_logic::node::io::Input as NodeInput;
 use skep_logic::standby::io as standby_io;
 use skep_logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep_model::data_name::DataName;
 use skep_model::standby::FailureKind;
 use skep_transfer::{Message, Request};
 
@@ -107,14 +108,14 @@ fn perform(
     events: &Sink<NodeInput>,
 ) -> Result<(), Failure> {
     use skep_transfer::Operation::{Abort, Publish, Receive, RemoveSource, Send};
-    let request = |volume: &str, operation| {
-        Message::Request(Request { id, volume: volume.to_owned(), operation })
+    let request = |volume: &DataName, operation| {
+        Message::Request(Request { id, volume: volume.clone(), operation })
     };
     match action {
         Action::Prefetch { image } => links
             .rpc
             .prefetch_image(to, &image, is_wanted)
-            .map_err(|it| Failure::Refused(to, FailureKind::Other, it)),
+            .map_err(|it| Failure::Refused(to, FailureKind::Other, it.into())),
         Action::Probe => {
             let survey = links.rpc.list_images(vec![from, to]);
             let absent = [from, to].into_iter().find(|node| !survey.contains_key(node));

@@ -40,7 +40,7 @@ pub(super) fn perform(
             .slow_fetches
             .prefetch_image(&links.rpc, standby, image, is_wanted)
             .map(|is_done| summary.set(Summary { has_more_work: !is_done, ..Summary::default() }))
-            .map_err(|it| Failure::Refused(standby, FailureKind::Other, it)),
+            .map_err(|it| Failure::Refused(standby, FailureKind::Other, it.into())),
     }?;
     Ok(summary.get())
 }

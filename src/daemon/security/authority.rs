@@ -122,7 +122,7 @@ impl ClusterCa {
                             "earlier CA rotations are in progress, and some nodes still use an old \
                              root: wait until they reconnect (skep node ls), or remove them from \
                              the swarm"
-                                .to_owned(),
+                                .into(),
                         ));
                     }
                 }

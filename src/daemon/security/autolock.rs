@@ -48,7 +48,7 @@ pub(crate) fn change(change: LockChange, store: &Store) -> Result<Option<Command
         (LockChange::On, Some(_)) | (LockChange::Off, None) => return Ok(None),
         (LockChange::Rotate, None) => {
             let message = "cannot rotate because autolock is not turned on";
-            return Err(RequestError::Invalid(message.to_owned()));
+            return Err(RequestError::Invalid(message.into()));
         }
     };
     autolock::set_key(key).map(Some).map_err(|err| RequestError::Host(err.to_string()))

@@ -14,8 +14,10 @@ use std::time::SystemTime;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use skep_archive::{ArchiveError, Extracted};
+use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::Labels;
-use skep_model::volume::is_bind;
 use skep_os::disk::{Disk as _, HostDisk};
 
 use super::error::{DataError, IoContext};
@@ -47,7 +49,7 @@ pub enum ImportMode {
 pub enum ImportError {
     /// The volume is in use or not empty.
     #[error("{0}")]
-    Conflict(String),
+    Conflict(#[source] Problem),
     #[error(transparent)]
     Archive(#[from] ArchiveError),
     #[error(transparent)]
@@ -74,20 +76,20 @@ impl Volumes {
     ///
     /// # Errors
     /// If the volume does not exist or has driver options.
-    pub fn open_content(&self, name: &str) -> Result<VolumeContent, DataError> {
-        if is_bind(name) {
+    pub fn open_content(&self, name: &DataName) -> Result<VolumeContent, DataError> {
+        if name.is_bind() {
             return self.open_bind(name);
         }
         if self.get(name).is_none() {
-            return Err(DataError::NoSuchVolume(name.to_owned()));
+            return Err(DataError::NoSuchVolume(name.clone()));
         }
         self.require_directory(name)?;
-        fill::resume(&self.root.join(name))?;
+        fill::resume(&self.volume_dir(name))?;
         let path = self.data_dir(name);
         Ok(VolumeContent { directory: File::open(&path).context("open", &path)?, path })
     }
 
-    fn open_bind(&self, name: &str) -> Result<VolumeContent, DataError> {
+    fn open_bind(&self, name: &DataName) -> Result<VolumeContent, DataError> {
         let state = match self.locate_data(name)? {
             (_, None) => "does not exist",
             _ if self.superseded_by(name).is_some() => "is outdated",
@@ -98,18 +100,28 @@ impl Volumes {
                 });
             }
         };
-        Err(DataError::Volume(format!(
-            "{name:?} {state} on this node: 'skep volume ls --binds' on a manager shows where the \
-             data of services is, and 'skep volume release' drops the claim on deleted data"
-        )))
+        Err(DataError::Volume(
+            Problem::new(format!("{name:?} {state} on this node"))
+                .about(name)
+                .mention("", "skep volume ls --binds")
+                .mention(
+                    " on a manager shows where the data of services is, and",
+                    "skep volume release",
+                )
+                .advise(" drops the claim on deleted data"),
+        ))
     }
 
-    fn require_directory(&self, name: &str) -> Result<(), DataError> {
-        if has_options(&self.root.join(name)) {
-            return Err(DataError::Volume(format!(
-                "volume {name} has driver options, so its data is outside skep: use tar on the \
-                 device that 'skep volume inspect {name}' shows"
-            )));
+    fn require_directory(&self, name: &DataName) -> Result<(), DataError> {
+        if has_options(&self.volume_dir(name)) {
+            return Err(DataError::Volume(
+                Problem::new(format!(
+                    "volume {name} has driver options, so its data is outside skep"
+                ))
+                .about(name)
+                .mention("use tar on the device that", format!("skep volume inspect {name}"))
+                .advise(" shows"),
+            ));
         }
         self.require_disk(name)
     }
@@ -140,11 +152,11 @@ impl Importer<'_> {
     /// extracted. The volume is then unchanged.
     pub fn import(
         &self,
-        name: &str,
+        name: &DataName,
         source: &mut dyn Read,
         mode: ImportMode,
     ) -> Result<bool, ImportError> {
-        if is_bind(name) {
+        if name.is_bind() {
             return self.import_bind(name, source, mode, None).map(|_| false);
         }
         let may_replace = mode == ImportMode::Replace;
@@ -159,7 +171,7 @@ impl Importer<'_> {
     fn import_through(
         &self,
         staging: &Path,
-        name: &str,
+        name: &DataName,
         source: &mut dyn Read,
         may_replace: bool,
     ) -> Result<bool, ImportError> {
@@ -180,7 +192,7 @@ impl Importer<'_> {
 
     /// Creates a complete, empty volume under the temporary path `staging`. An archive without an
     /// entry for its root keeps the owner and mode of an existing volume.
-    fn stage(&self, name: &str, staging: &Path) -> Result<File, DataError> {
+    fn stage(&self, name: &DataName, staging: &Path) -> Result<File, DataError> {
         let data = staging.join(DATA_DIR);
         create_dir(staging, 0o700)?;
         create_dir(&data, 0o755)?;
@@ -194,8 +206,8 @@ impl Importer<'_> {
 
     /// Moves the staged content into place, and any previous content to `staging`. Returns whether
     /// the volume is new.
-    fn publish_import(&self, name: &str, staging: &Path) -> Result<bool, DataError> {
-        let (volume_dir, data) = (self.volumes.root.join(name), self.volumes.data_dir(name));
+    fn publish_import(&self, name: &DataName, staging: &Path) -> Result<bool, DataError> {
+        let (volume_dir, data) = (self.volumes.volume_dir(name), self.volumes.data_dir(name));
         if !volume_dir.exists() {
             fs::set_permissions(staging, fs::Permissions::from_mode(0o701))
                 .and_then(|()| fs::rename(staging, &volume_dir))
@@ -216,41 +228,50 @@ impl Importer<'_> {
         HostDisk.sync_dir(&volume_dir).context("sync", &volume_dir).map(|()| false)
     }
 
-    fn check_import(&self, name: &str, may_replace: bool) -> Result<(), ImportError> {
+    fn check_import(&self, name: &DataName, may_replace: bool) -> Result<(), ImportError> {
         let volumes = self.volumes;
         volumes.require_directory(name)?;
         if volumes.transfers.is_moving(name) {
             let text = format!("volume {name} is being moved: try again when the move has ended");
-            return Err(ImportError::Conflict(text));
+            return Err(ImportError::Conflict(Problem::new(text).about(name)));
         }
         if volumes.get(name).is_none() {
             return Ok(());
         }
         let users = self.tasks.live_volume_users()?;
         if let Some(VolumeUser { task, .. }) = users.iter().find(|user| user.uses(name)) {
-            return Err(ImportError::Conflict(format!(
-                "volume {name} is in use by task {task}: stop its container, or a swarm service with \
-                 'skep service scale SERVICE=0', or import under another name"
-            )));
+            return Err(ImportError::Conflict(
+                explain_in_use(&format!("volume {name}"), *task)
+                    .about(name)
+                    .advise(", or import under another name"),
+            ));
         }
-        fill::resume(&volumes.root.join(name))?;
+        fill::resume(&volumes.volume_dir(name))?;
         let data = volumes.data_dir(name);
         let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).context("stat", path);
         if data.is_symlink() || device(&data)? != device(&volumes.root)? {
-            return Err(ImportError::Conflict(format!(
+            let cause = format!(
                 "volume {name} cannot be replaced atomically, because {} is on another file \
                  system or a symbolic link: extract the archive there with tar",
                 data.display()
-            )));
+            );
+            return Err(ImportError::Conflict(Problem::new(cause).about(name)));
         }
         if !may_replace && !is_empty(&data)? {
-            return Err(ImportError::Conflict(format!(
+            let cause = format!(
                 "volume {name} is not empty: add --replace to delete its content, or import under \
                  another name"
-            )));
+            );
+            return Err(ImportError::Conflict(Problem::new(cause).about(name)));
         }
         Ok(())
     }
+}
+
+/// Why an import may not replace `data`, which is the name as the message shows it.
+pub(super) fn explain_in_use(data: &str, task: TaskId) -> Problem {
+    Problem::new(format!("{data} is in use by task {task}"))
+        .mention("stop its container, or a swarm service with", "skep service scale SERVICE=0")
 }
 
 /// Extracts an archive, which may be compressed, into an empty directory.

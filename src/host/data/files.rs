@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::SystemTime;
 
-use skep_base::error_chain;
 use skep_base::time::Wall;
+use skep_model::problem::Problem;
 use skep_os::disk::state_file::StateFileError;
 use skep_os::disk::{Disk as _, HostDisk};
 use skep_os::tree;
@@ -16,7 +16,7 @@ use crate::fs::FileError;
 pub(super) fn failed(path: &Path, err: StateFileError) -> DataError {
     match err {
         StateFileError::Io(failed) => FileError::new("write", path, failed.source).into(),
-        err => DataError::Volume(error_chain::format(&err)),
+        err => DataError::Volume(Problem::from_error(&err)),
     }
 }
 

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 
 use super::error::{DataError, IoContext};
 
@@ -20,24 +22,28 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 static RUNNING: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
 static FINISHED: Condvar = Condvar::new();
 
-/// Runs `call`, which accesses `path`. `description` names the file system in the error.
+/// Runs `call`, which accesses `path`. `description` names the file system of `name` in the error.
 pub(super) fn run<T: Send + 'static>(
     path: &Path,
+    name: &DataName,
     description: &str,
     call: impl FnOnce() -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {
     run_within(TIMEOUT, path, call)?.ok_or_else(|| {
-        DataError::Unavailable(format!("{description} does not respond: check its server or disk"))
+        DataError::Unavailable(
+            Problem::new(format!("{description} does not respond: check its server or disk"))
+                .about(name),
+        )
     })
 }
 
 /// Like [`run`], for a host path that the user has named.
 pub(crate) fn access<T: Send + 'static>(
-    name: &str,
+    name: &DataName,
     call: impl FnOnce(&Path) -> Result<T, DataError> + Send + 'static,
 ) -> Result<T, DataError> {
-    let path = PathBuf::from(name);
-    run(Path::new(name), &format!("the file system of {name}"), move || call(&path))
+    let path = PathBuf::from(name.as_str());
+    run(&path.clone(), name, &format!("the file system of {name}"), move || call(&path))
 }
 
 /// Blocks until the file system of `path` responds. Unlike stat, it is never answered from a cache.

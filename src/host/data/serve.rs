@@ -50,10 +50,10 @@ fn respond(channel: &mut Channel<'_>, error: Option<&PassError>) -> Result<(), P
     let (message, kind) = match error {
         None => (Message::Done, ""),
         Some(PassError::Failed(reason)) => {
-            (Message::Failed(reason.clone()), FailureKind::Other.as_str())
+            (Message::Failed(reason.to_string()), FailureKind::Other.as_str())
         }
         Some(PassError::FailedWith(kind, reason)) => {
-            (Message::Failed(reason.clone()), kind.as_str())
+            (Message::Failed(reason.to_string()), kind.as_str())
         }
         Some(error @ (PassError::Busy(_) | PassError::Connection(_))) => {
             (Message::Busy(error.to_string()), "")

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use skep_model::data_name::DataName;
 use skep_transfer::rounds::{Applier, Index, Source, Tree, links};
 use skep_transfer::{PassError, Space, Usage};
 
@@ -23,7 +24,15 @@ pub struct Snapshot(PathBuf);
 
 impl DataStore {
     /// Copies these volumes and bind sources, and pauses their writers for the last changes.
-    pub fn snapshot(&self, names: &[String], tasks: &dyn Tasks) -> Result<Snapshot, PassError> {
+    pub fn snapshot(&self, names: &[DataName], tasks: &dyn Tasks) -> Result<Snapshot, PassError> {
+        self.copy_to_snapshot(names, tasks).map_err(|error| error.about_all(names))
+    }
+
+    fn copy_to_snapshot(
+        &self,
+        names: &[DataName],
+        tasks: &dyn Tasks,
+    ) -> Result<Snapshot, PassError> {
         let (snapshot, root) = (Snapshot(self.volumes.trash_path()), &self.volumes.root);
         let (mut tree, mut copy, mut bytes) = (Tree::default(), Tree::default(), 0_u64);
         for name in names {
@@ -37,7 +46,7 @@ impl DataStore {
         let reserve = Limits::default().disk_reserve_bytes + bytes / 4;
         let space = Space::check(&disk, None, bytes, reserve).ok();
         let space =
-            space.ok_or_else(|| PassError::Failed("the data root lacks the space".to_owned()))?;
+            space.ok_or_else(|| PassError::Failed("the data root lacks the space".into()))?;
         tree.check_suitable()?;
         create_dir(&snapshot.0, 0o700)?;
         let while_paused = &|work: &mut dyn FnMut()| tasks.while_paused(names, work);
@@ -49,7 +58,7 @@ impl DataStore {
 }
 
 impl Snapshot {
-    pub fn open(&self, name: &str) -> std::io::Result<File> {
+    pub fn open(&self, name: &DataName) -> std::io::Result<File> {
         File::open(self.0.join(Tree::key(name)))
     }
 }

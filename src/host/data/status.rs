@@ -4,17 +4,17 @@
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use skep_base::collections::BTreeSet;
 use skep_base::time::Wall;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::KIND_BROKEN_LINK;
 use skep_model::engine::volume::{
     DataSize, DataStamp, DataStatus, FreeSpace, KIND_DEVICE, KIND_DIRECTORY, KIND_FILE, KIND_SOCKET,
 };
 use skep_model::local_volume::{Volume, VolumeUsage};
-use skep_model::volume::is_bind;
 use skep_os::mount_table;
 
 use super::error::{DataError, IoContext};
@@ -50,10 +50,10 @@ impl DataStore {
     ///
     /// # Errors
     /// When volumes or tasks cannot be listed.
-    pub fn unused_volumes(&self, tasks: &dyn Tasks) -> Result<BTreeSet<String>, DataError> {
+    pub fn unused_volumes(&self, tasks: &dyn Tasks) -> Result<BTreeSet<DataName>, DataError> {
         let users = tasks.volume_users()?;
         let mut names: BTreeSet<_> =
-            self.volumes.list()?.into_iter().map(|volume| volume.name).collect();
+            self.volumes.list()?.into_iter().map(|volume| DataName::new(volume.name)).collect();
         names.retain(|name| !users.iter().any(|user| user.uses(name)));
         Ok(names)
     }
@@ -61,10 +61,13 @@ impl DataStore {
     /// Measures every volume.
     pub fn volume_usage(&self, tasks: &dyn Tasks) -> Result<Vec<VolumeUsage>, DataError> {
         let users = tasks.volume_users()?;
-        let measure = |volume: Volume| VolumeUsage {
-            bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),
-            tasks: users.iter().filter(|user| user.uses(&volume.name)).count() as u64,
-            volume,
+        let measure = |volume: Volume| {
+            let name = DataName::new(&volume.name);
+            VolumeUsage {
+                bytes: volume.options.is_empty().then(|| total_bytes(&volume.mountpoint)),
+                tasks: users.iter().filter(|user| user.uses(&name)).count() as u64,
+                volume,
+            }
         };
         Ok(self.volumes.list()?.into_iter().map(measure).collect())
     }
@@ -75,31 +78,31 @@ impl DataStore {
     /// If the file system does not respond, is not mounted yet, or cannot be read.
     pub fn status(
         &self,
-        name: &str,
+        name: &DataName,
         measure: bool,
         with_version: bool,
     ) -> Result<DataStatus, DataError> {
         let standby_space = if measure { self.standbys.standby_space()? } else { 0 };
-        let free_space = (measure && !is_bind(name))
+        let free_space = (measure && !name.is_bind())
             .then(|| find_free_space(&self.volumes.data_dir(name)))
             .flatten();
         let missing = DataStatus { standby_space, free_space, ..<_>::default() };
-        let path = match self.volumes.get(name) {
-            _ if is_bind(name) => PathBuf::from(name),
-            None => return Ok(missing),
-            Some(volume) if volume.options.is_empty() => volume.mountpoint,
+        let path = match (name.bind_path(), self.volumes.get(name)) {
+            (Some(path), _) => path.to_owned(),
+            (None, None) => return Ok(missing),
+            (None, Some(volume)) if volume.options.is_empty() => volume.mountpoint,
             // Its device is mounted only while a task uses it.
-            Some(_) => {
+            (None, Some(_)) => {
                 let kind = KIND_DIRECTORY.to_owned();
                 return Ok(DataStatus { exists: true, has_content: true, kind, ..missing });
             }
         };
         let description = format!("the file system of {name}");
-        let is_host_path = is_bind(name);
+        let is_host_path = name.is_bind();
         let baseline = with_version.then(|| self.volumes.baselines.get(name)).flatten();
         let stamp = is_host_path.then(|| DataStamp::find(&self.volumes.index().binds(), name));
         let replaced_edits = self.volumes.replaced_edits.get(name, self.volumes.index.stamp(name));
-        fs_timeout::run(&path.clone(), &description, move || {
+        fs_timeout::run(&path.clone(), name, &description, move || {
             let status = DataStatus { stamp, ..inspect(&path, measure)? };
             let version = with_version.then(|| version::read(&path)).flatten();
             let free_space = measure.then(|| find_free_space(&path)).flatten();

@@ -1,6 +1,7 @@
 //! What operations on stored data need from this node's containers.
 
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 
 use super::error::DataError;
 use super::volume::is_anonymous_of;
@@ -21,14 +22,14 @@ pub trait Tasks {
 
     /// The tasks that have a container, and use any of these volumes or bind sources through one of
     /// the `counted` mounts.
-    fn mounting(&self, data: &[String], counted: Mounts) -> Result<Vec<TaskId>, DataError>;
+    fn mounting(&self, data: &[DataName], counted: Mounts) -> Result<Vec<TaskId>, DataError>;
 
     /// A task whose container has not exited, and mounts the volume or can write to the bind source.
-    fn running_with(&self, name: &str) -> Result<Option<TaskId>, DataError>;
+    fn running_with(&self, name: &DataName) -> Result<Option<TaskId>, DataError>;
 
     /// Calls `work` while the writers of these volumes and bind sources are paused. Fails with a
     /// message for the user if one may have run nevertheless.
-    fn while_paused(&self, data: &[String], work: &mut dyn FnMut()) -> Result<(), String>;
+    fn while_paused(&self, data: &[DataName], work: &mut dyn FnMut()) -> Result<(), String>;
 }
 
 /// The mounts through which a task counts as a user of a bind source. For a volume, only writable
@@ -47,12 +48,12 @@ pub enum Mounts {
 #[derive(Clone, Debug)]
 pub struct VolumeUser {
     pub(crate) task: TaskId,
-    pub(crate) volumes: Vec<String>,
+    pub(crate) volumes: Vec<DataName>,
 }
 
 impl VolumeUser {
     /// Whether the task uses this volume. Its anonymous volumes count even if they are not listed.
-    pub(crate) fn uses(&self, name: &str) -> bool {
+    pub(crate) fn uses(&self, name: &DataName) -> bool {
         is_anonymous_of(self.task, name) || self.volumes.iter().any(|used| used == name)
     }
 }

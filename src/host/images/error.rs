@@ -225,7 +225,7 @@ pub enum ImageError {
 
 impl From<ImageError> for HostError {
     fn from(error: ImageError) -> Self {
-        Self { kind: error.kind(), message: error_chain::format(&error) }
+        Self { kind: error.kind(), problem: error_chain::format(&error).into() }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The state files that persist image metadata.
 //!
-//! `host::disk::state_file` writes and verifies the files. The encoding of the `Stored*` types is
+//! `skep_os::disk::state_file` writes and verifies the files. The encoding of the `Stored*` types is
 //! frozen: any change needs a new version.
 
 use std::path::Path;

@@ -331,7 +331,7 @@ mod tests {
     }
 
     fn check(advertise: &str, listen: &str) -> Result<(String, String), String> {
-        choose(advertise, listen).map_err(String::from)
+        choose(advertise, listen).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn is_owned_by_docker(source: &str, api_socket: &Path) -> Result<bool, RuntimeEr
          or, for skep's API, disable Docker or mount {}",
         api_socket.display()
     );
-    Err(RuntimeError::Mount { kind: "bind", reason })
+    Err(RuntimeError::Mount { kind: "bind", reason: reason.into() })
 }
 
 fn is_listening(path: &str) -> nix::Result<bool> {

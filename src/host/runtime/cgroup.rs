@@ -215,10 +215,11 @@ impl Cgroups {
             nix::poll::poll(&mut [], 5u16).context("wait for the processes of", &file)?;
         }
         let seconds = FREEZE_TIMEOUT.as_secs();
-        Err(RuntimeError::Unavailable(format!(
+        let text = format!(
             "task {id} did not pause within {seconds} s, because it is waiting for a disk or a network \
              file system: check that storage with 'dmesg'"
-        )))
+        );
+        Err(RuntimeError::Unavailable(text.into()))
     }
 
     /// Kills all processes in a container's cgroup.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 pub(super) use skep_base::io_error::ignore_not_found;
 use skep_model::host_error::{ErrorKind, HostError};
+use skep_model::problem::Problem;
 
 use crate::data::error::DataError;
 use crate::fs::FileError;
@@ -57,14 +58,15 @@ pub enum RuntimeError {
     Mount {
         /// `bind`, `volume` or `tmpfs`.
         kind: &'static str,
-        reason: String,
+        #[source]
+        reason: Problem,
     },
     /// The spec is invalid or unsupported on this node.
     #[error("{0}")]
     Spec(String),
     /// The container cannot be used now, for example because it is paused.
     #[error("{0}")]
-    Unavailable(String),
+    Unavailable(#[source] Problem),
     /// The shim failed to start, sent an invalid response or exited.
     #[error("the container's shim {0}")]
     Shim(String),
@@ -72,13 +74,12 @@ pub enum RuntimeError {
 
 impl From<RuntimeError> for HostError {
     fn from(error: RuntimeError) -> Self {
-        let text = skep_base::error_chain::format(&error);
         let kind = match &error {
             RuntimeError::File(error) => error.kind(),
             RuntimeError::Data(error) => error.kind(),
             _ => ErrorKind::Internal,
         };
-        Self { kind, message: text }
+        Self { kind, problem: error.problem() }
     }
 }
 
@@ -99,6 +100,15 @@ impl RuntimeError {
             Self::NoRunc { .. } | Self::OldRunc { .. } | Self::Mount { .. } | Self::Spec(_) => {
                 false
             }
+        }
+    }
+
+    /// The message with its chain of causes, its remedy, and the volumes and paths that it names.
+    #[must_use]
+    pub fn problem(&self) -> Problem {
+        match self {
+            Self::Data(error) => error.problem(),
+            _ => Problem::from_error(self),
         }
     }
 

@@ -22,6 +22,7 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::{Value, json};
 use skep_base::exec_protocol::{ATTACH_SOCKET, DETACH, FAILED, PROCESS_FILE, STARTED};
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::{EXEC_BYTES_MAX, ExecRequest, WindowSize};
 use skep_os::entropy;
 
@@ -100,8 +101,10 @@ impl Runtime {
     /// The container is not running, the request is invalid, or runc fails.
     pub fn exec(&self, request: &ExecRequest) -> Result<Process, ExecError> {
         if self.is_paused_by_user(request.task) {
-            let text = "the container is paused: use 'skep unpause' first";
-            return Err(RuntimeError::Unavailable(text.to_owned()).into());
+            let problem = Problem::new("the container is paused")
+                .mention("use", "skep unpause")
+                .advise(" first");
+            return Err(RuntimeError::Unavailable(problem).into());
         }
         if request.argv.is_empty() {
             return self.attach(request);
@@ -120,7 +123,7 @@ impl Runtime {
             Ok(control) => control,
             Err(_) if self.is_running(request.task)? => {
                 let text = "an earlier release has started the container: restart it to attach";
-                return Err(RuntimeError::Unavailable(text.to_owned()).into());
+                return Err(RuntimeError::Unavailable(text.into()).into());
             }
             Err(_) => return Err(ExecError::NotRunning),
         };
@@ -144,7 +147,7 @@ impl Runtime {
         }
         if self.is_paused(request.task) {
             let text = "the container is paused for a volume export or copy: try again later";
-            return Err(RuntimeError::Unavailable(text.to_owned()).into());
+            return Err(RuntimeError::Unavailable(text.into()).into());
         }
         self.restore_apparmor_profile(request.task);
         let paths = self.paths(request.task);

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 use skep_model::lease::ShimLease;
 use skep_model::protocol::delivery::TaskFile;
 use skep_model::service::{ContainerSpec, LogDriver, Resources};
@@ -50,7 +51,7 @@ pub struct ContainerInputs {
     /// The shim keeps the output for a client that is about to attach.
     pub awaits_client: bool,
     /// The bind sources that its service claims.
-    pub claimed_binds: Vec<String>,
+    pub claimed_binds: Vec<DataName>,
     /// Its secrets and configs.
     pub files: Vec<TaskFile>,
     pub resources: Resources,

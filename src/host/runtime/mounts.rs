@@ -9,6 +9,8 @@ use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
 use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::{Labels, Mount, MountKind, Propagation};
 
 use super::api_mounts::ApiMounts;
@@ -36,7 +38,7 @@ pub(super) struct BindMount {
 /// A volume that may have to be filled from the image before the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct VolumeCopyUp {
-    pub(super) volume: String,
+    pub(super) volume: DataName,
     pub(super) target: String,
 }
 
@@ -81,7 +83,7 @@ pub(super) fn root_propagation(mounts: &[BindMount]) -> Option<&'static str> {
     slave
 }
 
-fn invalid(kind: &'static str, reason: impl Into<String>) -> RuntimeError {
+fn invalid(kind: &'static str, reason: impl Into<Problem>) -> RuntimeError {
     RuntimeError::Mount { kind, reason: reason.into() }
 }
 
@@ -161,8 +163,11 @@ fn user_mount(
         }
         MountKind::Volume { name, labels, no_copy, subpath } => {
             let anonymous = name.is_empty();
-            let name =
-                if anonymous { Volumes::anonymous_name(task, &target) } else { name.clone() };
+            let name = if anonymous {
+                Volumes::anonymous_name(task, &target)
+            } else {
+                DataName::new(name)
+            };
             let source = volumes.ensure(&name, labels, &mount.driver_options)?;
             if subpath.is_empty() {
                 if !no_copy {
@@ -243,11 +248,12 @@ pub(super) fn supports_rro() -> bool {
 
 /// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
 fn prepare_source(source: &str, create: bool) -> Result<(), RuntimeError> {
-    if !source.starts_with('/') {
+    let source = DataName::new(source);
+    if !source.is_bind() {
         let reason = format!("invalid mount path: '{source}' mount path must be absolute");
         return Err(invalid("bind", reason));
     }
-    Ok(bind::prepare_source(source, create)?)
+    Ok(bind::prepare_source(&source, create)?)
 }
 
 fn bind_mount(

@@ -25,7 +25,7 @@ use serde_json::Value;
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::sync::Mutex;
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
 
 use super::Runtime;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
@@ -57,7 +57,7 @@ struct State {
 
 #[derive(Debug)]
 struct Target {
-    data: Vec<String>,
+    data: Vec<DataName>,
     /// Writers that have started since the pause began. The next renewal fails if there is one.
     started: BTreeSet<TaskId>,
 }
@@ -73,7 +73,7 @@ struct Frozen {
 pub struct Pause<'a> {
     runtime: &'a Runtime,
     id: u64,
-    data: Vec<String>,
+    data: Vec<DataName>,
     tasks: Vec<TaskId>,
     start: Instant,
 }
@@ -115,7 +115,7 @@ impl Runtime {
     ///
     /// # Errors
     /// If a container cannot be frozen. The others are then thawed again.
-    pub fn pause_writers(&self, data: &[String]) -> Result<Pause<'_>, RuntimeError> {
+    pub fn pause_writers(&self, data: &[DataName]) -> Result<Pause<'_>, RuntimeError> {
         let mut state = self.pauses.0.lock();
         state.last_id += 1;
         let id = state.last_id;
@@ -233,13 +233,13 @@ impl Runtime {
     }
 
     /// The tasks that have a container, and mount the volume writably.
-    pub fn running_writers(&self, data: &[String]) -> Result<Vec<TaskId>, RuntimeError> {
+    pub fn running_writers(&self, data: &[DataName]) -> Result<Vec<TaskId>, RuntimeError> {
         self.find_writers(data, Mounts::WithParents)
     }
 
     pub(super) fn find_writers(
         &self,
-        data: &[String],
+        data: &[DataName],
         counted: Mounts,
     ) -> Result<Vec<TaskId>, RuntimeError> {
         let mut writers = Vec::new();
@@ -254,16 +254,22 @@ impl Runtime {
     fn is_writer(
         &self,
         task: TaskId,
-        data: &[String],
+        data: &[DataName],
         counted: Mounts,
     ) -> Result<bool, RuntimeError> {
         data.iter().try_fold(false, |found, name| Ok(found || self.writes_to(task, name, counted)?))
     }
 
     /// A user of a volume counts as a writer unless its bundle shows only read-only mounts of it.
-    fn writes_to(&self, task: TaskId, name: &str, counted: Mounts) -> Result<bool, RuntimeError> {
+    fn writes_to(
+        &self,
+        task: TaskId,
+        name: &DataName,
+        counted: Mounts,
+    ) -> Result<bool, RuntimeError> {
         let paths = self.paths(task);
-        if !is_bind(name) && !volume::read_list(&paths.volumes())?.iter().any(|used| used == name) {
+        if !name.is_bind() && !volume::read_list(&paths.volumes())?.iter().any(|used| used == name)
+        {
             return Ok(false);
         }
         let bundle = fs::read(paths.exec.join("bundle/config.json")).unwrap_or_default();
@@ -276,7 +282,7 @@ impl Runtime {
             mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == "ro"))
         };
         let mounts = bundle["mounts"].as_array().into_iter().flatten();
-        if is_bind(name) {
+        if name.is_bind() {
             // Resolving the sources of other tasks could hang on a network file system.
             let paths = [data.canonicalize().unwrap_or_else(|_| data.clone()), data];
             let mounts = mounts.filter(|it| counted == Mounts::WithReadOnly || !is_read_only(it));

@@ -12,6 +12,7 @@ use skep_base::exec_protocol::INIT_PATH;
 use skep_base::id::TaskId;
 use skep_base::shim_wire::{Phase, Request};
 use skep_base::units::parse_decimal_size;
+use skep_model::data_name::DataName;
 use skep_model::service::{LogDriver, MountKind};
 use skep_os::failpoint::{Point, hit};
 
@@ -300,9 +301,9 @@ impl Runtime {
 
 /// The names of the volumes that [`mounts::user_mounts`] creates. May also include an image volume
 /// that a user mount overrides.
-pub(super) fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<String> {
+pub(super) fn volume_names(inputs: &ContainerInputs, task: TaskId) -> Vec<DataName> {
     let named = inputs.container.mounts.iter().filter_map(|mount| match &mount.kind {
-        MountKind::Volume { name, .. } if !name.is_empty() => Some(name.clone()),
+        MountKind::Volume { name, .. } if !name.is_empty() => Some(DataName::new(name)),
         MountKind::Volume { .. } => Some(Volumes::anonymous_name(task, &mount.target)),
         MountKind::Bind { .. } | MountKind::BindReadOnly { .. } | MountKind::Tmpfs { .. } => None,
     });
@@ -479,7 +480,8 @@ mod tests {
         mounts::user_mounts(&inputs, task, &volumes, &api, true).unwrap();
         let mut names = volume_names(&inputs, task);
         names.sort();
-        let created: Vec<String> = volumes.list().unwrap().into_iter().map(|v| v.name).collect();
+        let created: Vec<_> =
+            volumes.list().unwrap().into_iter().map(|v| DataName::new(v.name)).collect();
         assert_eq!(names, created);
         std::fs::remove_dir_all(root).unwrap();
     }

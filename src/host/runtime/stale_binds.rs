@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use skep_archive::mounts::Mounted;
 use skep_base::id::TaskId;
 use skep_base::shim_wire::Phase;
+use skep_model::data_name::DataName;
 use skep_model::service::{Mount, MountKind};
 use skep_os::mount_table;
 
@@ -33,7 +34,7 @@ pub(super) fn record(paths: &TaskPaths, mounts: &[Mount]) -> Result<(), RuntimeE
 
 /// `DEVICE:INODE PATH` and a null byte. The numbers are 0 if the path does not exist.
 fn entry(source: &str) -> Result<String, RuntimeError> {
-    let (device, inode) = fs_timeout::access(source, |path| {
+    let (device, inode) = fs_timeout::access(&DataName::new(source), |path| {
         Ok(path.metadata().map_or((0, 0), |it| (it.dev(), it.ino())))
     })?;
     Ok(format!("{device}:{inode} {source}\0"))
@@ -66,7 +67,7 @@ impl Runtime {
         let (paths, path) = (self.paths(task), self.paths(task).bind_sources());
         let recorded = ignore_not_found(std::fs::read_to_string(&path)).context("read", &path)?;
         let binds =
-            recorded.split('\0').filter_map(|entry| Some(entry.split_once(' ')?.1.to_owned()));
+            recorded.split('\0').filter_map(|entry| Some(DataName::new(entry.split_once(' ')?.1)));
         let names = binds.chain(volume::read_list(&paths.volumes())?);
         let sources = Vec::from_iter(names.map(|name| self.volumes.location(&name)));
         if sources.is_empty() {

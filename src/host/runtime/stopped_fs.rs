@@ -16,6 +16,7 @@ use nix::fcntl::{Flock, FlockArg, OFlag};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use skep_base::id::TaskId;
+use skep_model::problem::Problem;
 
 use super::container_fs::ContainerFs;
 use super::error::{IoContext, RuntimeError};
@@ -44,7 +45,7 @@ impl Runtime {
                 result => return result.map_err(|it| it.1).context("lock", &path),
             }
         }
-        Err(RuntimeError::Unavailable("a copy uses the container's files: wait for it".to_owned()))
+        Err(RuntimeError::Unavailable("a copy uses the container's files: wait for it".into()))
     }
 
     pub(super) fn is_layer_locked(&self, task: TaskId) -> bool {
@@ -66,8 +67,10 @@ impl Runtime {
         self.volumes.check_binds(task, &inputs.container.mounts, &inputs.claimed_binds)?;
         self.volumes.transfers().admit_task(task, &volumes)?;
         if let Some(name) = volumes.iter().find(|name| self.volumes.get(name).is_none()) {
-            let text = format!("volume {name} was moved or removed: use 'skep volume export'");
-            return Err(DataError::Volume(text).into());
+            let problem = Problem::new(format!("volume {name} was moved or removed"))
+                .about(name)
+                .run("use", "skep volume export");
+            return Err(DataError::Volume(problem).into());
         }
         let (api, has_rro) = (self.api_mounts(&paths), self.has_recursive_read_only);
         let (mut mounts, _) = user_mounts(inputs, id, &self.volumes, &api, has_rro)?;

@@ -12,6 +12,8 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, fstatat, mkdirat};
 use skep_archive::descriptor_path;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::{Mount, MountKind};
 
 use super::error::{IoContext, RuntimeError};
@@ -22,7 +24,7 @@ use crate::data::copyup::{self, Source};
 /// A path inside a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Subpath {
-    volume: String,
+    volume: DataName,
     /// The volume's data directory.
     root: PathBuf,
     /// Relative to `root`, with the symlinks resolved.
@@ -35,7 +37,7 @@ impl Subpath {
     /// Resolves `path` inside the data directory `root` of the volume that `mount` uses.
     pub(super) fn resolve(
         mount: &Mount,
-        volume: String,
+        volume: DataName,
         root: PathBuf,
         path: &str,
     ) -> Result<Self, RuntimeError> {
@@ -64,7 +66,7 @@ impl Subpath {
             };
             let (path, volume) = (self.path.display(), &self.volume);
             let reason = format!("cannot access path {path} in volume {volume}: {cause}");
-            RuntimeError::Mount { kind: "volume", reason }
+            RuntimeError::Mount { kind: "volume", reason: Problem::new(reason).about(volume) }
         })?;
         let (Some(directory), Some(source)) = (opened, source) else { return Ok(()) };
         if self.read_only || self.no_copy {

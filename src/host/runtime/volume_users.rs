@@ -2,8 +2,8 @@
 
 use skep_base::error_chain;
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 use skep_model::service::{Mount, MountKind};
-use skep_model::volume::is_bind;
 
 use super::error::RuntimeError;
 use super::orphan::Orphan;
@@ -17,6 +17,7 @@ impl Runtime {
     /// and adds that to the task's list of volumes. Does nothing if there is none.
     pub fn adopt_volume(&self, task: TaskId, mount: &Mount) -> Result<(), RuntimeError> {
         let MountKind::Volume { name, labels, .. } = &mount.kind else { return Ok(()) };
+        let name = &DataName::new(name);
         let list = self.paths(task).volumes();
         let other_users = || {
             let mut users = self.live_volume_users()?;
@@ -49,13 +50,13 @@ impl Tasks for Runtime {
         self.all()?.into_iter().filter(is_live).map(|task| self.volume_user(task)).collect()
     }
 
-    fn mounting(&self, data: &[String], counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+    fn mounting(&self, data: &[DataName], counted: Mounts) -> Result<Vec<TaskId>, DataError> {
         self.find_writers(data, counted).map_err(to_data_error)
     }
 
-    fn running_with(&self, name: &str) -> Result<Option<TaskId>, DataError> {
-        if is_bind(name) {
-            return Ok(self.mounting(&[name.to_owned()], Mounts::Writable)?.pop());
+    fn running_with(&self, name: &DataName) -> Result<Option<TaskId>, DataError> {
+        if name.is_bind() {
+            return Ok(self.mounting(std::slice::from_ref(name), Mounts::Writable)?.pop());
         }
         for user in self.volume_users()?.into_iter().filter(|user| user.uses(name)) {
             let paths = self.paths(user.task);
@@ -68,7 +69,7 @@ impl Tasks for Runtime {
         Ok(None)
     }
 
-    fn while_paused(&self, data: &[String], work: &mut dyn FnMut()) -> Result<(), String> {
+    fn while_paused(&self, data: &[DataName], work: &mut dyn FnMut()) -> Result<(), String> {
         let pause = self.pause_writers(data).map_err(|error| error.full_text())?;
         work();
         pause.renew().map_err(|error| error_chain::format(&error))
@@ -80,6 +81,6 @@ fn to_data_error(error: RuntimeError) -> DataError {
     match error {
         RuntimeError::File(error) => DataError::File(error),
         RuntimeError::Data(error) => error,
-        other => DataError::Unavailable(other.full_text()),
+        other => DataError::Unavailable(other.problem()),
     }
 }

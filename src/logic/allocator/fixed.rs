@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_model::label;
 use skep_model::network::Network;
+use skep_model::problem::Problem;
 use skep_model::service::{Service, ServiceSpec};
 use skep_model::task::{Address, Task};
 
@@ -15,7 +16,7 @@ pub(crate) fn check<'a>(
     networks: &mut dyn Iterator<Item = &'a Arc<Network>>,
     services: &mut dyn Iterator<Item = &'a Arc<Service>>,
     tasks: &mut dyn Iterator<Item = &'a Arc<Task>>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let fixed: Vec<Address> = spec.task.fixed_addresses().collect();
     if fixed.is_empty() {
         return Ok(());
@@ -27,11 +28,13 @@ pub(crate) fn check<'a>(
     let tasks = tasks.filter(|it| it.is_active()).map(|it| (&it.service_name, &it.addresses));
     for (name, held) in services.map(|it| (&it.spec.name, &it.vips)).chain(tasks) {
         if let Some(taken) = fixed.iter().find(|it| *name != spec.name && held.contains(it)) {
-            return Err(format!(
-                "the address {} is in use by service {name}: choose another, or first run 'skep \
-                 service rm {name}', which keeps its volumes",
+            return Err(Problem::new(format!(
+                "the address {} is in use by service {name}",
                 taken.address
-            ));
+            ))
+            .about(name)
+            .mention("choose another, or first run", format!("skep service rm {name}"))
+            .advise(", which keeps its volumes"));
         }
     }
     Ok(())

@@ -19,6 +19,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, ServiceId};
 use skep_model::container;
 use skep_model::network::{GWBRIDGE, Network};
+use skep_model::problem::Problem;
 use skep_model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
 use skep_model::task::{Address, Task, TaskState};
 
@@ -189,6 +190,16 @@ pub(crate) enum AddressError {
     /// Ports are published, but the ingress network was removed.
     #[error("service needs ingress network, but no ingress network is present")]
     NoIngress,
+}
+
+impl AddressError {
+    pub(crate) fn problem(&self) -> Problem {
+        let problem = Problem::new(self.to_string());
+        match self {
+            Self::Exhausted(network) => problem.about(network),
+            Self::NoNetwork(_) | Self::NoIngress => problem,
+        }
+    }
 }
 
 /// Checks that a service's networks exist. One may have been removed since the client looked it up,

@@ -5,21 +5,24 @@ use std::sync::Arc;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeDescription, NodeState};
 use skep_model::object::Stored;
+use skep_model::problem::Problem;
 use skep_model::project_record::{self, ProjectRecord};
 use skep_model::resource::Resource;
 use skep_model::service::{Labels, Service, ServiceSpec};
 use skep_model::standby::Standby;
 use skep_model::task::Task;
-use skep_model::volume::{Claim, NodeVolume, is_bind};
+use skep_model::volume::{Claim, NodeVolume};
 use skep_model::volume_copy::LEVEL;
-use skep_model::volume_move::VolumeMove;
+use skep_model::volume_move::{ERROR_BYTES_MAX, VolumeMove};
 
 use super::{LocalData, local_data, mounted_names};
 use crate::scheduler::NodeTable;
 use crate::store::Store;
+use crate::task_status::stored_problem;
 use crate::view::View;
 use crate::volume_record::VolumeRecord;
 
@@ -31,7 +34,7 @@ pub struct Catalog<'a> {
     /// Node descriptions that the store cannot hold in full during the rollback window.
     pub(crate) deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     /// The records that replace those of the store.
-    pub(crate) changed: BTreeMap<String, VolumeRecord>,
+    pub(crate) changed: BTreeMap<DataName, VolumeRecord>,
     /// These three are decoded on first use.
     moves: OnceCell<Vec<VolumeMove>>,
     standbys: OnceCell<Vec<Standby>>,
@@ -64,20 +67,21 @@ impl<'a> Catalog<'a> {
     }
 
     /// The record of a volume or bind source. It is empty if no service has claimed that.
-    pub(crate) fn record(&self, name: &str) -> VolumeRecord {
+    pub(crate) fn record(&self, name: &DataName) -> VolumeRecord {
         self.changed.get(name).cloned().unwrap_or_else(|| self.store.volume(name))
     }
 
     /// The records whose names start with `prefix`, sorted by name.
-    pub(crate) fn records(&self, prefix: &str) -> BTreeMap<String, VolumeRecord> {
-        let stored = self.store.resources().map(|resource| &resource.name);
-        let names = stored.chain(self.changed.keys()).filter(|name| name.starts_with(prefix));
-        let records = names.map(|name| (name.clone(), self.record(name)));
+    pub(crate) fn records(&self, prefix: &str) -> BTreeMap<DataName, VolumeRecord> {
+        let stored = self.store.resources().map(|resource| resource.name.as_str());
+        let names = stored.chain(self.changed.keys().map(DataName::as_str));
+        let names = names.filter(|name| name.starts_with(prefix)).map(DataName::new);
+        let records = names.map(|name| (name.clone(), self.record(&name)));
         records.filter(|(_, record)| *record != VolumeRecord::default()).collect()
     }
 
-    pub(crate) fn edit(&mut self, name: &str) -> &mut VolumeRecord {
-        self.changed.entry(name.to_owned()).or_insert_with(|| self.store.volume(name))
+    pub(crate) fn edit(&mut self, name: &DataName) -> &mut VolumeRecord {
+        self.changed.entry(name.clone()).or_insert_with(|| self.store.volume(name))
     }
 
     /// The store's volume moves, oldest first.
@@ -86,7 +90,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// The move that locks a volume or bind source.
-    pub(crate) fn move_of(&self, name: &str) -> Option<&VolumeMove> {
+    pub(crate) fn move_of(&self, name: &DataName) -> Option<&VolumeMove> {
         self.moves().iter().find(|it| it.locks(name))
     }
 
@@ -113,6 +117,12 @@ impl<'a> Catalog<'a> {
             && nodes.all(|node| node.feature_level() >= level)
     }
 
+    /// The error as the record of a move or a standby keeps it at the cluster's feature level.
+    pub(crate) fn stored_error(&self, error: Problem) -> Problem {
+        let level = self.store.cluster().map_or(0, |cluster| cluster.feature_level);
+        stored_problem(error, ERROR_BYTES_MAX, level)
+    }
+
     /// The volumes and bind sources that a node reports.
     pub(crate) fn reports(&self, node: NodeId) -> impl Iterator<Item = &'a NodeVolume> + use<'a> {
         let deferred = self.deferred.and_then(|all| all.get(&node));
@@ -120,12 +130,12 @@ impl<'a> Catalog<'a> {
         description.into_iter().flat_map(NodeDescription::copies)
     }
 
-    pub(crate) fn reported(&self, node: NodeId, name: &str) -> Option<&'a NodeVolume> {
-        self.reports(node).find(|copy| copy.name == name)
+    pub(crate) fn reported(&self, node: NodeId, name: &DataName) -> Option<&'a NodeVolume> {
+        self.reports(node).find(|copy| copy.name == *name)
     }
 
     /// The node reports that the volume's data is not on its disk.
-    pub(crate) fn is_remote(&self, node: NodeId, name: &str) -> bool {
+    pub(crate) fn is_remote(&self, node: NodeId, name: &DataName) -> bool {
         self.reported(node, name).is_some_and(|volume| !volume.local)
     }
 
@@ -175,16 +185,20 @@ impl<'a> Catalog<'a> {
     /// A task's local data. Bind sources count only once every manager knows their claims.
     pub(crate) fn data_of(&self, spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
         let mut data = local_data(spec, task);
-        data.retain(|it| !is_bind(&it.name) || self.has_level(LEVEL, &[]));
+        data.retain(|it| !it.name.is_bind() || self.has_level(LEVEL, &[]));
         data
     }
 
     /// The unfinished tasks that mount the data under this claim.
-    pub(crate) fn tasks_using(&self, name: &str, claim: &Claim) -> impl Iterator<Item = &'a Task> {
+    pub(crate) fn tasks_using(
+        &self,
+        name: &DataName,
+        claim: &Claim,
+    ) -> impl Iterator<Item = &'a Task> {
         self.store.tasks_of_node(claim.node).map(AsRef::as_ref).filter(move |task: &&Task| {
             task.service_name.as_str() == claim.service
                 && !task.status.state.is_terminal()
-                && mounted_names(task).any(|mounted| mounted == name)
+                && mounted_names(task).any(|mounted| mounted == *name)
         })
     }
 }

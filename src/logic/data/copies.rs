@@ -3,20 +3,59 @@
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
-use skep_model::local_data::contains;
+use skep_model::data_name::DataName;
 use skep_model::node::Node;
+use skep_model::problem::Problem;
 use skep_model::standby;
-use skep_model::volume::{argument, describe, is_bind};
 use skep_model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
 use skep_model::volume_move::Phase;
 
 use super::{Catalog, writes_data_to};
 use crate::volume_record::VolumeRecord;
 
+/// The steps that bring data to another node, for the remedy of a problem.
+#[derive(Debug)]
+pub(crate) struct Relocation {
+    words: String,
+    /// It follows the words.
+    command: Option<String>,
+    /// It follows the command.
+    purpose: &'static str,
+    /// The user has to choose the node.
+    has_placeholder: bool,
+}
+
+impl Relocation {
+    /// Appends `lead` and the steps to a problem for which they are the only remedy.
+    pub(crate) fn prescribe(self, problem: Problem, lead: &str) -> Problem {
+        match self.command {
+            Some(command) if self.purpose.is_empty() && !self.has_placeholder => {
+                problem.run(format!("{lead}{}", self.words), command)
+            }
+            _ => self.mention(problem, lead),
+        }
+    }
+
+    /// Appends `lead` and the steps to a problem that has other remedies too.
+    pub(crate) fn mention(self, problem: Problem, lead: &str) -> Problem {
+        let words = format!("{lead}{}", self.words);
+        match self.command {
+            Some(command) if self.purpose.is_empty() => problem.mention(words, command),
+            Some(command) => problem.mention(words, command).advise(self.purpose),
+            None => problem.advise(words),
+        }
+    }
+}
+
+/// Whether the remedy already tells the user to promote a standby.
+pub(crate) fn suggests_promotion(problem: &Problem) -> bool {
+    problem.commands().any(|command| command.starts_with("skep volume promote"))
+}
+
 impl Catalog<'_> {
     /// The nodes with a copy that the user has not given up. A host path is a copy only once a
     /// service has used it.
-    pub(crate) fn copies(&self, name: &str) -> Vec<NodeId> {
+    pub(crate) fn copies(&self, name: &DataName) -> Vec<NodeId> {
         let record = self.record(name);
         // The target of a move may not have reported its copy yet.
         let published = self.move_of(name).filter(|it| it.phase == Phase::Published);
@@ -24,32 +63,32 @@ impl Catalog<'_> {
             published.is_some_and(|it| it.to == *id)
                 || self
                     .reported(*id, name)
-                    .is_some_and(|it| !is_bind(name) || it.stamp.generation > 0)
+                    .is_some_and(|it| !name.is_bind() || it.stamp.generation > 0)
         };
         let nodes = self.store.nodes().map(|node| node.id).filter(has_copy);
         nodes.filter(|id| !record.released.contains(id)).collect()
     }
 
     /// The generation of a node's copy; 0 if it has none, or if no service has used it.
-    pub(crate) fn generation_on(&self, node: NodeId, name: &str) -> u64 {
+    pub(crate) fn generation_on(&self, node: NodeId, name: &DataName) -> u64 {
         self.store.node(node).and_then(|node| node.volume(name)).map_or(0, |it| it.stamp.generation)
     }
 
     /// Makes the next generation higher than those of all copies.
-    pub(crate) fn outrank_copies(&mut self, name: &str) {
+    pub(crate) fn outrank_copies(&mut self, name: &DataName) {
         let highest = self.store.nodes().map(|node| self.generation_on(node.id, name)).max();
         self.edit(name).observe_generation(highest.unwrap_or(0));
     }
 
     /// Records that the user has chosen the claimed copy in the entry with this index.
-    pub(crate) fn record_choice(&mut self, name: &str, index: u64) {
+    pub(crate) fn record_choice(&mut self, name: &DataName, index: u64) {
         if self.has_level(BIND_LEVEL, &[]) {
             self.edit(name).set_chosen_at(index);
         }
     }
 
     /// Why no task may use the claimed copy on a node, with the remedy.
-    pub(crate) fn problem(&self, name: &str, id: NodeId) -> Option<String> {
+    pub(crate) fn problem(&self, name: &DataName, id: NodeId) -> Option<Problem> {
         let (node, nodes) = (self.store.node(id)?, self.store.nodes().map(AsRef::as_ref));
         // The target of a move may not have reported its copy yet. It checks the copy itself.
         match self.move_of(name).filter(|it| it.to == id) {
@@ -63,8 +102,13 @@ impl Catalog<'_> {
 
     /// How the user brings data from one node to another, or to any.
     #[must_use]
-    pub(crate) fn relocation(&self, name: &str, from: NodeId, to: Option<NodeId>) -> String {
-        let (is_lost, data) = (self.is_gone(from), argument(name));
+    pub(crate) fn relocation(
+        &self,
+        name: &DataName,
+        from: NodeId,
+        to: Option<NodeId>,
+    ) -> Relocation {
+        let (is_lost, data) = (self.is_gone(from), name.argument());
         let mut standbys = self.standbys().iter().filter(|it| it.can_replace(name));
         let standby = standbys.find(|standby| {
             !self.is_gone(standby.node) && (is_lost || to.is_none_or(|to| to == standby.node))
@@ -74,31 +118,41 @@ impl Catalog<'_> {
         let rejoined = others.find(|id| is_lost && self.node_name(*id) == self.node_name(from));
         let to = standby.map(|it| it.node).or(to).or(rejoined);
         let host = to.map_or_else(|| "NODE".to_owned(), |id| self.node_name(id));
-        let release = format!("run 'skep volume release --to {host} {data}'");
+        let release = Some(format!("skep volume release --to {host} {data}"));
+        let run = Relocation {
+            words: "run".to_owned(),
+            command: None,
+            purpose: "",
+            has_placeholder: to.is_none(),
+        };
         if standby.is_some() {
-            format!("run 'skep volume promote {data} {host}' to use its standby")
-        } else if is_bind(name) && !self.record(name).is_claimed_on(from) {
-            format!("remove any service that uses it, and copy the files to {host}")
+            let command = Some(format!("skep volume promote {data} {host}"));
+            Relocation { command, purpose: " to use its standby", ..run }
+        } else if name.is_bind() && !self.record(name).is_claimed_on(from) {
+            let words = format!("remove any service that uses it, and copy the files to {host}");
+            Relocation { words, ..run }
         } else if is_lost {
-            format!("import a backup on {host} unless the data is there, and {release}")
-        } else if is_bind(name) && !self.has_level(BIND_LEVEL, &[from, to.unwrap_or(from)]) {
-            format!("scale its services to zero, copy the files to {host}, and {release}")
+            let words = format!("import a backup on {host} unless the data is there, and run");
+            Relocation { words, command: release, ..run }
+        } else if name.is_bind() && !self.has_level(BIND_LEVEL, &[from, to.unwrap_or(from)]) {
+            let words = format!("scale its services to zero, copy the files to {host}, and run");
+            Relocation { words, command: release, ..run }
         } else {
-            format!("run 'skep volume move {data} {host}'")
+            Relocation { command: Some(format!("skep volume move {data} {host}")), ..run }
         }
     }
 
     /// Gives the claims on `from` to `to`, also those on paths inside `roots`. With the ID of a move
     /// or a promotion, they require the copies that it publishes. Without, they return to the old ones.
-    pub(crate) fn switch(&mut self, roots: &[String], from: NodeId, to: NodeId, id: Option<u64>) {
+    pub(crate) fn switch(&mut self, roots: &[DataName], from: NodeId, to: NodeId, id: Option<u64>) {
         let mut inner = self.records("/");
         inner.retain(|path, record| {
             record.is_claimed_on(from)
-                && roots.iter().any(|root| root != path && contains(root, path))
+                && roots.iter().any(|root| root != path && root.contains(path))
         });
         let (store, host) = (self.store, self.node_name(to));
         for name in roots.iter().chain(inner.keys()) {
-            let level = if is_bind(name) { BIND_LEVEL } else { LEVEL };
+            let level = if name.is_bind() { BIND_LEVEL } else { LEVEL };
             let has_stamp = roots.contains(name) && self.has_level(level, &[to]);
             let generation = self.generation_on(from, name);
             let record = self.edit(name);
@@ -108,7 +162,7 @@ impl Catalog<'_> {
             if let Some(id) = id.filter(|_| has_stamp) {
                 record.observe_generation(generation);
                 record.issue_generation(to, Stamp::of_move(id, name));
-            } else if is_bind(name) && record.copies.contains_key(&from) {
+            } else if name.is_bind() && record.copies.contains_key(&from) {
                 record.forget_copies(|node| node == to && id.is_some());
                 record.require_path(to);
             }
@@ -117,22 +171,24 @@ impl Catalog<'_> {
 
     /// Whether this is a bind source to which no service writes data. A removed one may have, unless its
     /// project's record shows that the leader has kept track of that.
-    pub(crate) fn is_unwritten(&self, path: &str) -> bool {
-        is_bind(path)
-            && self.records(path).iter().filter(|it| contains(path, it.0)).all(|(path, record)| {
-                record.claims.iter().all(|claim| match self.service(&claim.service) {
-                    Some(service) => !writes_data_to(&service.spec.task, path),
-                    None => {
-                        !record.is_written
-                            && record.generation > 0
-                            && self.labels_of(&claim.service).is_some()
-                    }
-                })
-            })
+    pub(crate) fn is_unwritten(&self, path: &DataName) -> bool {
+        path.is_bind()
+            && self.records(path.as_str()).iter().filter(|it| path.contains(it.0)).all(
+                |(path, record)| {
+                    record.claims.iter().all(|claim| match self.service(&claim.service) {
+                        Some(service) => !writes_data_to(&service.spec.task, path),
+                        None => {
+                            !record.is_written
+                                && record.generation > 0
+                                && self.labels_of(&claim.service).is_some()
+                        }
+                    })
+                },
+            )
     }
 
     /// The same for a bind source or a volume. Only a writer claims a volume.
-    pub(crate) fn is_read_only(&self, name: &str) -> bool {
+    pub(crate) fn is_read_only(&self, name: &DataName) -> bool {
         self.is_unwritten(name) || self.record(name).claims.is_empty()
     }
 
@@ -169,7 +225,7 @@ impl Catalog<'_> {
     /// move can fall back to it. An import there drops the stamp.
     fn superseded_copy(
         &self,
-        name: &str,
+        name: &DataName,
         record: &VolumeRecord,
         id: NodeId,
     ) -> Option<ClaimedCopy> {
@@ -189,12 +245,12 @@ impl Catalog<'_> {
 
 /// Why no task may use the claimed copy on `node`, with the remedy. `nodes` are all nodes.
 pub(crate) fn copy_problem<'a>(
-    name: &str,
+    name: &DataName,
     record: &VolumeRecord,
     node: &Node,
     nodes: impl Iterator<Item = &'a Node>,
     has_standby: bool,
-) -> Option<String> {
+) -> Option<Problem> {
     let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
     let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
     let found = node.volume(name).map(|volume| volume.stamp);
@@ -212,11 +268,11 @@ pub(crate) fn copy_problem<'a>(
 /// The part of [`copy_problem`] that concerns the copies of other nodes.
 #[must_use]
 fn newer_copy<'a>(
-    name: &str,
+    name: &DataName,
     record: &VolumeRecord,
     node: &Node,
     mut nodes: impl Iterator<Item = &'a Node>,
-) -> Option<String> {
+) -> Option<Problem> {
     let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
     let found = node.volume(name).map(|volume| volume.stamp);
     // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
@@ -232,12 +288,17 @@ fn newer_copy<'a>(
     };
     let newer = nodes.find(is_newer).filter(|_| record.is_claimed_on(node.id))?;
     let (host, newer) = (node.display_name(), newer.display_name());
-    Some(format!(
-        "{} is claimed on {host}, but {newer} has a copy that may be newer: choose one, \
-         as with 'skep volume release --to {newer} {}'",
-        describe(name),
-        argument(name)
-    ))
+    Some(
+        Problem::new(format!(
+            "{} is claimed on {host}, but {newer} has a copy that may be newer",
+            name.describe()
+        ))
+        .about(name)
+        .run(
+            "choose one, as with",
+            format!("skep volume release --to {newer} {}", name.argument()),
+        ),
+    )
 }
 
 #[cfg(test)]
@@ -271,7 +332,7 @@ mod tests {
             generation: 2,
             ..<_>::default()
         });
-        copy_problem("data", &record, &nodes[0], nodes.iter(), false).is_some()
+        copy_problem(&"data".into(), &record, &nodes[0], nodes.iter(), false).is_some()
     }
 
     #[test]

@@ -8,12 +8,14 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
-use skep_model::local_data::{contains, overlaps, parse_volume_name};
+use skep_model::local_data::parse_volume_name;
 use skep_model::node::Availability;
+use skep_model::problem::Problem;
 use skep_model::service::{Mode, Service, ServiceSpec};
 use skep_model::task::Task;
-use skep_model::volume::{Claim, describe, is_bind};
+use skep_model::volume::Claim;
 use skep_model::volume_move::GROUP_MAX;
 
 use super::sources::shared_data;
@@ -35,7 +37,7 @@ pub(crate) struct Member<'a> {
 pub(crate) struct Group<'a> {
     pub members: Vec<Member<'a>>,
     /// The volumes, bind sources and namespaces, starting with those that were asked for.
-    pub names: Vec<String>,
+    pub names: Vec<DataName>,
 }
 
 impl<'a> Group<'a> {
@@ -43,7 +45,7 @@ impl<'a> Group<'a> {
     pub(super) fn among(
         catalog: &Catalog<'_>,
         services: &mut dyn Iterator<Item = &'a Service>,
-        names: &[String],
+        names: &[DataName],
         node: Option<NodeId>,
     ) -> Self {
         let mut group = Self { members: Vec::new(), names: Vec::new() };
@@ -56,7 +58,7 @@ impl<'a> Group<'a> {
             next += 1;
             for (service, shared) in &services {
                 let is_shared = shared.iter().any(|other| {
-                    overlaps(&name, other)
+                    name.overlaps(other)
                         && !catalog.is_above_project(service.spec.name.as_str(), other, &name)
                 });
                 let slots = if is_shared {
@@ -90,11 +92,11 @@ impl<'a> Group<'a> {
     }
 
     /// The group that uses a node's copies of `names`. It keeps only the data that is on that node.
-    pub(crate) fn on_node(catalog: &Catalog<'a>, names: &[String], node: NodeId) -> Self {
+    pub(crate) fn on_node(catalog: &Catalog<'a>, names: &[DataName], node: NodeId) -> Self {
         let services = &mut catalog.store.services().map(AsRef::as_ref);
         let mut group = Self::among(catalog, services, names, Some(node));
         group.names.retain(|name| {
-            let is_reported = || !is_bind(name) && catalog.copies(name).contains(&node);
+            let is_reported = || !name.is_bind() && catalog.copies(name).contains(&node);
             (catalog.record(name).is_claimed_on(node) || is_reported())
                 && !catalog.is_remote(node, name)
         });
@@ -110,7 +112,7 @@ impl<'a> Group<'a> {
             removed.retain(|it| it.node == node && catalog.service(&it.service).is_none());
             for (other, record) in catalog.records("") {
                 let mut claims = removed.iter().filter_map(|it| record.claim_of(&it.service));
-                let is_nested = overlaps(&name, &other)
+                let is_nested = name.overlaps(&other)
                     && record.is_claimed_on(node)
                     && !record
                         .claims
@@ -126,7 +128,7 @@ impl<'a> Group<'a> {
         self
     }
 
-    fn add_name(&mut self, name: &String) {
+    fn add_name(&mut self, name: &DataName) {
         if !self.names.contains(name) {
             self.names.push(name.clone());
         }
@@ -142,26 +144,29 @@ impl<'a> Group<'a> {
     }
 
     /// What has to be copied: the data without the bind sources that are inside others.
-    pub(crate) fn roots(&self) -> Vec<String> {
+    pub(crate) fn roots(&self) -> Vec<DataName> {
         let is_inside =
-            |name: &String| self.names.iter().any(|outer| outer != name && contains(outer, name));
+            |name: &DataName| self.names.iter().any(|outer| outer != name && outer.contains(name));
         self.names.iter().filter(|name| !is_inside(name)).cloned().collect()
     }
 
     /// Checks that skep can copy the group's data.
-    pub(crate) fn check_copyable(&self) -> Result<(), String> {
+    pub(crate) fn check_copyable(&self) -> Result<(), Problem> {
         if self.roots().len() > GROUP_MAX {
-            return Err(format!("more than {GROUP_MAX} volumes would have to be copied together"));
+            return Err(
+                format!("more than {GROUP_MAX} volumes would have to be copied together").into()
+            );
         }
         self.volumes_with_options().next().map_or(Ok(()), |name| {
-            Err(format!(
+            Err(Problem::new(format!(
                 "volume {name:?} has driver options, so skep does not store its data: attach its \
                  device to the other node, or use a plain volume or a bind mount"
             ))
+            .about(name))
         })
     }
 
-    pub(crate) fn volumes_with_options(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn volumes_with_options(&self) -> impl Iterator<Item = DataName> {
         let names = self.members.iter().flat_map(|Member { task, .. }| {
             let mounts = named_mounts(&task.spec).filter(|it| it.has_driver_options());
             mounts.filter(|it| it.is_node_local()).map(|it| it.name_for(task))
@@ -171,30 +176,34 @@ impl<'a> Group<'a> {
 
     /// Checks that no member is between two specs. A switch of nodes would replace a working task
     /// with one whose spec is untested, or is known to fail.
-    pub(crate) fn check_updates(&self, catalog: &Catalog<'_>) -> Result<(), String> {
+    pub(crate) fn check_updates(&self, catalog: &Catalog<'_>) -> Result<(), Problem> {
         for service in self.services().filter(|it| it.runs().is_none()) {
             let (name, mut tasks) =
                 (&service.spec.name, catalog.store.tasks_of_service(service.id));
             if tasks.any(|task| task.is_active() && task.is_outdated(service)) {
-                return Err(format!(
-                    "the update of service {name} is not complete: wait for it, or run 'skep \
-                     service rollback {name}'"
-                ));
+                return Err(Problem::new(format!("the update of service {name} is not complete"))
+                    .about(name)
+                    .mention("wait for it, or run", format!("skep service rollback {name}")));
             }
         }
         Ok(())
     }
 
     /// Checks that a node can receive the group's data, and run all its members.
-    pub(crate) fn check_target(&self, catalog: &Catalog<'_>, to: NodeId) -> Result<(), String> {
+    pub(crate) fn check_target(&self, catalog: &Catalog<'_>, to: NodeId) -> Result<(), Problem> {
         for (name, record) in catalog.records("") {
             if let Some(claim) = record.claims.iter().find(|claim| claim.node == to)
                 && self.names.iter().any(|own| {
-                    overlaps(own, &name) && !catalog.is_above_project(&claim.service, &name, own)
+                    own.overlaps(&name) && !catalog.is_above_project(&claim.service, &name, own)
                 })
             {
-                let (data, host) = (describe(&name), catalog.node_name(to));
-                return Err(format!("service {} has its own {data} on {host}", claim.service));
+                let (data, host) = (name.describe(), catalog.node_name(to));
+                return Err(Problem::new(format!(
+                    "service {} has its own {data} on {host}",
+                    claim.service
+                ))
+                .about(&claim.service)
+                .about(&name));
             }
         }
         let is_member = |task: &Task| self.services().any(|service| service.id == task.service);
@@ -208,8 +217,8 @@ impl<'a> Group<'a> {
 impl Catalog<'_> {
     /// Whether the path `outer` of the service `tool` contains `inner` and the Compose files of the
     /// other projects that claim that.
-    pub(crate) fn is_above_project(&self, tool: &str, outer: &str, inner: &str) -> bool {
-        if outer == inner || !contains(outer, inner) {
+    pub(crate) fn is_above_project(&self, tool: &str, outer: &DataName, inner: &DataName) -> bool {
+        if outer == inner || !outer.contains(inner) {
             return false;
         }
         let stack = |service: &str| label::STACK.get(self.labels_of(service)?);
@@ -217,7 +226,7 @@ impl Catalog<'_> {
             |service: &str| label::CONFIG_FILES.get(self.labels_of(service)?)?.into_iter().next();
         let is_below = |Claim { service, .. }: &Claim| {
             stack(service) != stack(tool)
-                && first_file(service).is_some_and(|file| contains(outer, &file))
+                && first_file(service).is_some_and(|file| outer.contains(&DataName::new(file)))
         };
         self.record(inner).claims.iter().any(is_below)
     }
@@ -229,13 +238,12 @@ impl Catalog<'_> {
         id: NodeId,
         members: &[&Member<'_>],
         is_replaced: &dyn Fn(&Task) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let host = self.node_name(id);
         let node = self.store.node(id).ok_or_else(|| format!("{host} was removed"))?;
         if node.spec.availability != Availability::Active {
-            return Err(format!(
-                "{host} accepts no tasks: run 'skep node update --availability active {host}'"
-            ));
+            return Err(Problem::new(format!("{host} accepts no tasks"))
+                .run("run", format!("skep node update --availability active {host}")));
         }
         let placed = self.store.tasks_of_node(id).map(AsRef::as_ref);
         let mut beside: Vec<&Task> = placed.collect();
@@ -244,7 +252,11 @@ impl Catalog<'_> {
             let spec = &service.spec;
             check_fit(node, &beside, task).map_err(|reason| {
                 let remedy = "change it, or choose another node";
-                format!("{host} cannot run service {} ({reason}): {remedy}", spec.name)
+                Problem::new(format!(
+                    "{host} cannot run service {} ({reason}): {remedy}",
+                    spec.name
+                ))
+                .about(&spec.name)
             })?;
             let keeps_running = matches!(spec.mode, Mode::Replicated { replicas: 1.. });
             beside.extend(keeps_running.then_some(task));
@@ -270,15 +282,15 @@ pub(crate) fn all_slots(catalog: &Catalog<'_>, service: &Service) -> BTreeSet<u6
 }
 
 /// The slots in which a template or the service's image may lead to a volume of this name.
-pub(crate) fn slots_for(spec: &ServiceSpec, name: &str) -> BTreeSet<u64> {
-    let of_image = parse_volume_name(name, spec.name.as_str()).map(|(_, slot)| slot);
+pub(crate) fn slots_for(spec: &ServiceSpec, name: &DataName) -> BTreeSet<u64> {
+    let of_image = parse_volume_name(name.as_str(), spec.name.as_str()).map(|(_, slot)| slot);
     let mut slots = BTreeSet::from_iter(of_image);
-    for mount in named_mounts(&spec.task).filter(|_| !is_bind(name)) {
+    for mount in named_mounts(&spec.task).filter(|_| !name.is_bind()) {
         if mount.is_per_slot() {
             // The template may have digits beside the slot number, as in `db2{{.Task.Slot}}`.
-            let ranges =
-                (0..name.len()).flat_map(|at| (1..=SLOT_DIGITS_MAX).map(move |n| at..at + n));
-            let numbers = ranges.filter_map(|range| name.get(range));
+            let ranges = (0..name.as_str().len())
+                .flat_map(|at| (1..=SLOT_DIGITS_MAX).map(move |n| at..at + n));
+            let numbers = ranges.filter_map(|range| name.as_str().get(range));
             slots.extend(numbers.filter_map(|number| number.parse::<u64>().ok()));
         } else if mount.name.contains("{{") {
             slots.insert(1);
@@ -288,7 +300,12 @@ pub(crate) fn slots_for(spec: &ServiceSpec, name: &str) -> BTreeSet<u64> {
 }
 
 /// Whether the service would use this node's copy. Claims and constraints can keep it elsewhere.
-pub(crate) fn uses_copy(catalog: &Catalog<'_>, service: &Service, name: &str, id: NodeId) -> bool {
+pub(crate) fn uses_copy(
+    catalog: &Catalog<'_>,
+    service: &Service,
+    name: &DataName,
+    id: NodeId,
+) -> bool {
     match catalog.record(name).claim_of(service.spec.name.as_str()) {
         Some(claim) => claim.node == id,
         None => catalog.store.node(id).is_none_or(|it| meets_constraints(it, &service.spec.task)),

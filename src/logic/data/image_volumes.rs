@@ -4,6 +4,7 @@
 //! reports it ([`skep_model::local_data`]). The leader then adds the mount to the slot's tasks,
 //! but not to the service's spec, and from there on it is claimed like any named volume.
 
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::service::{Mode, Service, ServiceSpec};
@@ -38,12 +39,12 @@ pub(crate) fn slot(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<u64> {
     let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
     label::STACK.get(&spec.labels).filter(|_| is_single)?;
     let names = claimed(catalog, spec).map(|(name, _)| name);
-    names.filter_map(|name| Some(parse_volume_name(&name, spec.name.as_str())?.1)).min()
+    names.filter_map(|name| Some(parse_volume_name(name.as_str(), spec.name.as_str())?.1)).min()
 }
 
 /// The name and path of each image volume that the service has claimed. A claim also counts if its
 /// node was removed or has lost the volume.
-fn claimed(catalog: &Catalog<'_>, spec: &ServiceSpec) -> impl Iterator<Item = (String, String)> {
+fn claimed(catalog: &Catalog<'_>, spec: &ServiceSpec) -> impl Iterator<Item = (DataName, String)> {
     let service = spec.name.as_str();
     catalog.records(service).into_iter().filter_map(move |(name, record)| {
         let node = record.claim_of(service)?.node;
@@ -52,34 +53,37 @@ fn claimed(catalog: &Catalog<'_>, spec: &ServiceSpec) -> impl Iterator<Item = (S
             _ if !record.image_path.is_empty() => record.image_path.clone(),
             Some(volume) => volume.image_path.clone(),
             None if record.generation > 0 || is_in_a_spec(catalog, &name) => return None,
-            None => parse_volume_name(&name, service)?.0,
+            None => parse_volume_name(name.as_str(), service)?.0,
         };
         (!path.is_empty()).then_some((name, path))
     })
 }
 
-fn is_in_a_spec(catalog: &Catalog<'_>, name: &str) -> bool {
-    catalog.store.services().flat_map(|it| named_mounts(&it.spec.task)).any(|it| it.name == name)
+fn is_in_a_spec(catalog: &Catalog<'_>, name: &DataName) -> bool {
+    catalog.store.services().flat_map(|it| named_mounts(&it.spec.task)).any(|it| *name == it.name)
 }
 
 /// The volumes that may keep a path of the task's image although no node has said so: they have
 /// such a name, but nothing has used them, as after an import. The slot's first task goes to them,
 /// and its node reports those that the image declares.
 pub(super) fn imported(catalog: &Catalog<'_>, task: &Task) -> Vec<LocalData> {
-    let is_unused = |name: &&str| {
-        parse_volume_name(name, task.service_name.as_str()).is_some_and(|it| it.1 == task.slot)
+    let is_unused = |name: &&DataName| {
+        parse_volume_name(name.as_str(), task.service_name.as_str())
+            .is_some_and(|it| it.1 == task.slot)
             && catalog.record(name).claims.is_empty()
             && !is_in_a_spec(catalog, name)
             && catalog.store.tasks_of_service(task.service).all(|it| !has_started(it))
     };
     let nodes = catalog.store.nodes().take_while(|_| task.keeps_image_volumes());
-    let names = nodes.flat_map(|node| catalog.reports(node.id)).map(|it| it.name.as_str());
-    names.filter(is_unused).map(|it| LocalData { name: it.to_owned(), makes_claim: true }).collect()
+    let names = nodes.flat_map(|node| catalog.reports(node.id)).map(|it| &it.name);
+    names.filter(is_unused).map(|it| LocalData { name: it.clone(), makes_claim: true }).collect()
 }
 
 /// Mounts the volume `name` if it keeps `path` for the task's slot.
-pub(crate) fn add_mount(task: &mut Task, name: &str, path: &str) {
-    if !path.is_empty() && name == path_volume_name(task.service_name.as_str(), path, task.slot) {
+pub(crate) fn add_mount(task: &mut Task, name: &DataName, path: &str) {
+    if !path.is_empty()
+        && name.as_str() == path_volume_name(task.service_name.as_str(), path, task.slot)
+    {
         let mount = task.image_mount(path);
         task.spec.container.mounts.extend(mount);
     }

@@ -12,24 +12,26 @@
 //! split a group that shares a tmpfs, the status names the move that reunites it.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeState};
+use skep_model::problem::Problem;
 use skep_model::service::{Service, ServiceSpec};
 use skep_model::task::Task;
-use skep_model::volume::{self, Claim, argument};
+use skep_model::volume::Claim;
 
-use super::{Catalog, Group, LocalData, image_volumes};
+use super::{Catalog, Group, LocalData, image_volumes, suggests_promotion};
 use crate::scheduler::constraint::satisfies_constraints;
 
 /// The nodes that have data which a task needs. The task may run only on one of them.
 #[derive(Debug)]
 pub(crate) struct Location {
     /// Says which data is on the first node.
-    description: String,
+    description: Problem,
     /// The volume or bind source whose claim leads there, if any.
-    name: Option<String>,
+    name: Option<DataName>,
     /// Never empty.
     pub nodes: Vec<NodeId>,
     /// Only the task's own members are there. They follow it if it has to run elsewhere.
@@ -44,7 +46,7 @@ pub(crate) fn locate(
     catalog: &Catalog<'_>,
     service: &Service,
     task: &Task,
-) -> Result<Option<Location>, String> {
+) -> Result<Option<Location>, Problem> {
     let mut location: Option<Location> = None;
     let mut own = catalog.data_of(&service.spec, task);
     own.extend(image_volumes::imported(catalog, task));
@@ -59,7 +61,7 @@ pub(crate) fn locate(
             None => location = Some(next),
             Some(first) => {
                 if !first.narrow(&next.nodes) {
-                    return Err(format!("{}, but {}", first.description, next.description));
+                    return Err(first.description.clone().followed_by(", but ", next.description));
                 }
             }
         }
@@ -87,14 +89,13 @@ pub(crate) fn locate(
 }
 
 /// The node of the service whose namespaces the task joins.
-fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Location, String> {
-    let subject = format!("service {name}, whose namespaces it joins,");
-    let owner =
-        catalog.store.service_named(name).ok_or_else(|| format!("{subject} does not exist"))?;
+fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Location, Problem> {
+    let describe = |state: &str| {
+        Problem::new(format!("service {name}, whose namespaces it joins, {state}")).about(name)
+    };
+    let owner = catalog.store.service_named(name).ok_or_else(|| describe("does not exist"))?;
     if !task.spec.sharing().is_offered_by(name, owner.spec.task.sharing()) {
-        return Err(format!(
-            "{subject} has not made them shareable: deploy both services together"
-        ));
+        return Err(describe("has not made them shareable: deploy both services together"));
     }
     let tasks = catalog.store.tasks_of_service(owner.id);
     let placed = tasks.filter(|task| {
@@ -103,8 +104,8 @@ fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Locat
             && task.node.is_some_and(|id| catalog.node_state(id) != NodeState::Down)
     });
     let current = placed.max_by_key(|it| (it.desired, it.status.state, it.meta.created));
-    let node = current.and_then(|it| it.node).ok_or_else(|| format!("{subject} is not running"))?;
-    let description = format!("{subject} is on {}", catalog.node_name(node));
+    let node = current.and_then(|it| it.node).ok_or_else(|| describe("is not running"))?;
+    let description = describe(&format!("is on {}", catalog.node_name(node)));
     Ok(Location { description, name: None, nodes: vec![node], is_preference: false })
 }
 
@@ -122,10 +123,10 @@ pub(crate) fn group_nodes(catalog: &Catalog<'_>, service: &Service) -> Vec<NodeI
 }
 
 impl Location {
-    fn of(catalog: &Catalog<'_>, name: &str, nodes: Vec<NodeId>) -> Option<Self> {
+    fn of(catalog: &Catalog<'_>, name: &DataName, nodes: Vec<NodeId>) -> Option<Self> {
         let host = catalog.node_name(*nodes.first()?);
-        let description = format!("{} is on {host}", volume::describe(name));
-        Some(Self { description, name: Some(name.to_owned()), nodes, is_preference: false })
+        let description = Problem::new(format!("{} is on {host}", name.describe())).about(name);
+        Some(Self { description, name: Some(name.clone()), nodes, is_preference: false })
     }
 
     /// Keeps only the nodes that are also in `nodes`. Returns false, and keeps all, if none is.
@@ -141,32 +142,35 @@ impl Location {
         catalog: &Catalog<'_>,
         task: &Task,
         scheduler_error: &str,
-    ) -> String {
-        let description = &self.description;
-        let (id, name) = (self.nodes[0], self.name.as_ref());
-        let remedy = |joint: &str| {
-            name.map(|it| format!("{joint}{}", catalog.relocation(it, id, None)))
-                .unwrap_or_default()
-        };
-        let has_standby = |name: &String| {
+    ) -> Problem {
+        let id = self.nodes[0];
+        let cause = |state: &str| self.description.clone().suffixed(&format!(", which {state}"));
+        let relocation = self.name.as_ref().map(|name| catalog.relocation(name, id, None));
+        let has_standby = self.name.as_ref().is_some_and(|name| {
             catalog.standbys().iter().any(|it| it.can_replace(name) && !catalog.is_gone(it.node))
-        };
-        let promote = if name.is_some_and(has_standby) { remedy(": ") } else { String::new() };
-        let reason = match catalog.store.node(id).map(|node| node.spec.availability) {
-            None => &format!("was removed{}", remedy(": ")),
-            _ if catalog.is_down(id) => &format!("is down{promote}"),
-            Some(Availability::Drain) => &format!("is drained{promote}"),
-            Some(Availability::Pause) => "is paused",
-            _ if catalog.node_state(id) == NodeState::Unknown => "is not connected",
+        });
+        let (state, relocation) = match catalog.store.node(id).map(|node| node.spec.availability) {
+            None => ("was removed", relocation),
+            _ if catalog.is_down(id) => ("is down", relocation.filter(|_| has_standby)),
+            Some(Availability::Drain) => ("is drained", relocation.filter(|_| has_standby)),
+            Some(Availability::Pause) => ("is paused", None),
+            _ if catalog.node_state(id) == NodeState::Unknown => ("is not connected", None),
             _ if !allows(catalog, task, id) => {
-                &format!("does not satisfy the constraints: change them{}", remedy(", or "))
+                let problem = cause("does not satisfy the constraints");
+                return match relocation {
+                    Some(relocation) => relocation.mention(problem, "change them, or "),
+                    None => problem.suffixed(": change them"),
+                };
             }
-            _ => &format!(
-                "cannot run the task{}",
-                scheduler_error.trim_start_matches("no suitable node")
-            ),
+            _ => {
+                let details = scheduler_error.trim_start_matches("no suitable node");
+                return cause(&format!("cannot run the task{details}"));
+            }
         };
-        format!("{description}, which {reason}")
+        match relocation {
+            Some(relocation) => relocation.prescribe(cause(state), ""),
+            None => cause(state),
+        }
     }
 }
 
@@ -182,7 +186,9 @@ impl Group<'_> {
         let (first, service) = placed.first()?;
         let host = catalog.node_name(*first);
         let subject = if task.spec.sharing().is_used() { "namespaces" } else { "data" };
-        let description = format!("it shares {subject} with service {service} on {host}");
+        let description =
+            Problem::new(format!("it shares {subject} with service {service} on {host}"))
+                .about(service);
         let nodes = placed.iter().map(|(node, _)| *node).collect();
         let joins = |service: &Service| {
             service.spec.task.sharing().joined().any(|owner| *owner == task.service_name)
@@ -196,7 +202,8 @@ fn pinned_node(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<Location> {
     let node = label::PINNED_NODE.get(&spec.labels)?;
     spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={node}"))?;
 
-    let description = format!("the service's files are on {}", catalog.node_name(node));
+    let description =
+        Problem::new(format!("the service's files are on {}", catalog.node_name(node)));
     Some(Location { description, name: None, nodes: vec![node], is_preference: false })
 }
 
@@ -212,31 +219,31 @@ fn allows(catalog: &Catalog<'_>, task: &Task, id: NodeId) -> bool {
 /// The first claim on a local copy that matches.
 fn find_claim(
     catalog: &Catalog<'_>,
-    name: &str,
+    name: &DataName,
     matches: &dyn Fn(&Claim) -> bool,
 ) -> Option<Claim> {
     let record = catalog.record(name);
     record.claims.iter().find(|it| matches(it) && !catalog.is_remote(it.node, name)).cloned()
 }
 
-pub(crate) fn own_claim(catalog: &Catalog<'_>, name: &str, task: &Task) -> Option<Claim> {
+pub(crate) fn own_claim(catalog: &Catalog<'_>, name: &DataName, task: &Task) -> Option<Claim> {
     find_claim(catalog, name, &|claim| claim.service == task.service_name.as_str())
 }
 
 /// The claim of the task's service, or else the first one that its constraints let it follow.
-pub(crate) fn followed_claim(catalog: &Catalog<'_>, name: &str, task: &Task) -> Option<Claim> {
+pub(crate) fn followed_claim(catalog: &Catalog<'_>, name: &DataName, task: &Task) -> Option<Claim> {
     own_claim(catalog, name, task)
         .or_else(|| find_claim(catalog, name, &|claim| allows(catalog, task, claim.node)))
 }
 
 /// Keeps the nodes whose copies a service has used last.
-pub(super) fn keep_newest(catalog: &Catalog<'_>, name: &str, nodes: &mut Vec<NodeId>) {
+pub(super) fn keep_newest(catalog: &Catalog<'_>, name: &DataName, nodes: &mut Vec<NodeId>) {
     let newest = nodes.iter().map(|node| catalog.generation_on(*node, name)).max();
     nodes.retain(|node| Some(catalog.generation_on(*node, name)) == newest);
 }
 
 /// The nodes with data of the task's group that the task itself does not mount.
-fn shared_nodes(catalog: &Catalog<'_>, name: &str, task: &Task) -> Vec<NodeId> {
+fn shared_nodes(catalog: &Catalog<'_>, name: &DataName, task: &Task) -> Vec<NodeId> {
     // No constraint can separate a task from a service that joins its namespaces.
     let joins = |service: &Service| {
         service.spec.task.sharing().joined().any(|owner| *owner == task.service_name)
@@ -258,7 +265,7 @@ fn shared_nodes(catalog: &Catalog<'_>, name: &str, task: &Task) -> Vec<NodeId> {
 }
 
 /// A new volume must not land on its standby's node, which may also have released files.
-fn standby_holder(catalog: &Catalog<'_>, name: &str, task: &Task) -> Option<NodeId> {
+fn standby_holder(catalog: &Catalog<'_>, name: &DataName, task: &Task) -> Option<NodeId> {
     let holders = catalog.standbys().iter().filter(|it| it.covers(name)).map(|it| it.copied.holder);
     let mut holders = holders.filter(|node| !catalog.record(name).released.contains(node));
     holders.find(|node| catalog.accepts_tasks(*node) && allows(catalog, task, *node))
@@ -269,18 +276,18 @@ fn nodes_with_data(
     catalog: &Catalog<'_>,
     data: &LocalData,
     task: &Task,
-) -> Result<Vec<NodeId>, String> {
+) -> Result<Vec<NodeId>, Problem> {
     let name = &data.name;
     if let Some(claim) = followed_claim(catalog, name, task) {
-        let Some(mut problem) = catalog.problem(name, claim.node) else {
+        let Some(problem) = catalog.problem(name, claim.node) else {
             return Ok(vec![claim.node]);
         };
         let has_standby = catalog.standbys().iter().any(|it| it.can_replace(name));
-        if has_standby && !problem.contains("'skep volume promote") {
-            problem +=
-                &format!(". 'skep volume promote {}' uses its standby instead", argument(name));
+        if !has_standby || suggests_promotion(&problem) {
+            return Err(problem);
         }
-        return Err(problem);
+        let promote = format!("skep volume promote {}", name.argument());
+        return Err(problem.mention(". ", promote).advise(" uses its standby instead"));
     }
     // A remote volume has to be defined on the task's node, or the task gets an empty local one.
     let allowed = catalog.copies(name).into_iter().filter(|node| allows(catalog, task, *node));
@@ -289,10 +296,11 @@ fn nodes_with_data(
     match (remote.first(), local.first()) {
         (Some(remote), Some(local)) => {
             let [remote, local] = [remote, local].map(|node| catalog.node_name(*node));
-            return Err(format!(
+            return Err(Problem::new(format!(
                 "volume {name:?} is local on {local}, but remote or a tmpfs on {remote}: remove \
                  one of them, or add a constraint"
-            ));
+            ))
+            .about(name));
         }
         (Some(_), None) => return Ok(remote),
         (None, _) => {}

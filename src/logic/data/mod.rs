@@ -22,7 +22,7 @@ mod sources;
 pub mod standby;
 
 pub use self::catalog::Catalog;
-pub(crate) use self::copies::copy_problem;
+pub(crate) use self::copies::{copy_problem, suggests_promotion};
 pub(crate) use self::group::{Group, Member, all_slots, is_finished_run, slots_for, uses_copy};
 pub use self::sources::sample_task;
 pub(crate) use self::sources::{LocalData, local_data};

@@ -1,6 +1,7 @@
 //! Which tasks and copies a volume move affects. The orchestrator and the
 //! [coordinator](crate::volume_moves) of a move must agree on both.
 
+use skep_model::data_name::DataName;
 use skep_model::node::Node;
 use skep_model::task::Task;
 use skep_model::volume_move::VolumeMove;
@@ -19,7 +20,7 @@ pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
 
 /// The first of the move's volumes that the task mounts.
 #[must_use]
-pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<String> {
+pub(crate) fn mounted_volume(current: &VolumeMove, task: &Task) -> Option<DataName> {
     mounted_names(task).find(|name| current.covers(name))
 }
 

@@ -2,6 +2,7 @@
 //! one writer.
 
 use skep_base::id::{NodeId, TaskId};
+use skep_model::data_name::DataName;
 use skep_model::host_path::is_configuration_file;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
@@ -59,7 +60,7 @@ pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {
 #[derive(Clone, Debug)]
 pub(crate) struct LocalData {
     /// The name of its record.
-    pub name: String,
+    pub name: DataName,
     /// False for a volume that the task only reads. Such a task follows the claims of others.
     pub makes_claim: bool,
 }
@@ -81,7 +82,7 @@ pub(crate) fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
 
 /// The volumes, host paths and namespaces through which a service belongs to a group on one node.
 #[must_use]
-pub(super) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
+pub(super) fn shared_data(spec: &ServiceSpec) -> Vec<DataName> {
     if spec.mode.is_global() {
         return Vec::new();
     }
@@ -89,8 +90,9 @@ pub(super) fn shared_data(spec: &ServiceSpec) -> Vec<String> {
         !mount.name.contains("{{") && (mount.pins(spec.mode) || mount.is_shared_tmpfs(spec.mode))
     };
     let DataLabels { binds, group, .. } = DataLabels::read(&spec.labels);
-    let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| mount.name.to_owned());
-    volumes.chain(binds).chain(group).chain(spec.task.sharing().group_names(&spec.name)).collect()
+    let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| DataName::new(mount.name));
+    let namespaces = spec.task.sharing().group_names(&spec.name).map(DataName::new);
+    volumes.chain(binds).chain(group).chain(namespaces).collect()
 }
 
 /// Whether a task has to move with its group even if it claims no data. A job that only shares
@@ -101,15 +103,16 @@ pub(crate) fn follows_group(spec: &TaskSpec, mode: Mode) -> bool {
 }
 
 /// The names of all volumes and host paths that a task mounts.
-pub(crate) fn mounted_names(task: &Task) -> impl Iterator<Item = String> {
+pub(crate) fn mounted_names(task: &Task) -> impl Iterator<Item = DataName> {
     let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
     named_mounts(&task.spec).map(|mount| mount.name_for(task)).chain(paths)
 }
 
 /// Whether a task can write to a host path that is not a configuration file.
-pub(crate) fn writes_data_to(spec: &TaskSpec, path: &str) -> bool {
+pub(crate) fn writes_data_to(spec: &TaskSpec, path: &DataName) -> bool {
     let mut writable = spec.container.mounts.iter().filter(|mount| !mount.read_only);
-    !is_configuration_file(path) && writable.any(|mount| mount.host_path().as_deref() == Some(path))
+    !is_configuration_file(path.as_str())
+        && writable.any(|mount| mount.host_path().as_ref() == Some(path))
 }
 
 /// Whether the task may have used its data. After a reboot, even a `Running` one may wait for it.
@@ -205,11 +208,11 @@ impl NamedMount<'_> {
 
     /// The volume's name for a task. Node fields other than the id expand to nothing.
     #[must_use]
-    pub(crate) fn name_for(&self, task: &Task) -> String {
+    pub(crate) fn name_for(&self, task: &Task) -> DataName {
         let node = task.node.unwrap_or(NodeId::new(0));
         let context = Context { task, node, description: &NodeDescription::default() };
         // The template was checked when the service was created.
-        template::expand(self.name, Some(&context)).unwrap_or_else(|_| self.name.to_owned())
+        template::expand(self.name, Some(&context)).map_or_else(|_| self.name.into(), DataName::new)
     }
 
     fn label(&self, label: &label::Label<bool>) -> Option<bool> {

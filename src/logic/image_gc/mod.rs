@@ -20,6 +20,7 @@ use skep_base::id::ServiceId;
 use skep_base::units::human_size_3;
 use skep_model::image::collection::{DiskSpace, ImageUses, LocalImage};
 use skep_model::image::digest::Digest;
+use skep_model::problem::Problem;
 use skep_model::task::Task;
 
 /// Collection starts when less than a tenth of the disk, or this many bytes if that is less, is
@@ -106,14 +107,16 @@ pub fn is_under_pressure(disk: DiskSpace) -> bool {
 
 /// The warning for `info` and the log, if the disk is under pressure.
 #[must_use]
-pub fn warning(disk: DiskSpace) -> Option<String> {
+pub fn warning(disk: DiskSpace) -> Option<Problem> {
     is_under_pressure(disk).then(|| {
-        format!(
-            "low disk space: the data root has {} free, and pulls and loads fail at the reserve of \
-             {}; see 'skep system df'",
+        Problem::new(format!(
+            "low disk space: the data root has {} free, and pulls and loads fail at the reserve \
+             of {}",
             human_size_3(disk.free),
             human_size_3(disk.reserve)
-        )
+        ))
+        .separated_by("; ")
+        .run("see", "skep system df")
     })
 }
 

@@ -117,7 +117,7 @@ impl Manager {
         spec: ClusterSpec,
     ) -> CommandOutcome {
         let Some(old) = self.leader.planned.cluster() else {
-            return Err(CommandError::NotFound("the cluster is not initialized yet".to_owned()));
+            return Err(CommandError::NotFound("the cluster is not initialized yet".into()));
         };
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);

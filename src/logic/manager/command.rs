@@ -10,6 +10,7 @@ use skep_model::entry::{Change, Precondition};
 use skep_model::image::tag_record;
 use skep_model::label;
 use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::problem::Problem;
 use skep_model::project_record;
 use skep_model::protocol::route::LISTENERS_MAX;
 use skep_model::security::registry_auth;
@@ -60,7 +61,7 @@ impl Manager {
             }
             Leadership::Elected(_) => {
                 let text = "this manager has just become the leader; try again in a moment";
-                let reply = Err(CommandError::Busy(text.to_owned()));
+                let reply = Err(CommandError::Busy(text.into()));
                 return out.push(Output::Reply { request, reply });
             }
             Leadership::Follower => {
@@ -165,11 +166,14 @@ impl Manager {
     fn create_service(&mut self, request: Request, spec: ValidSpec) -> CommandOutcome {
         let spec = spec.into_spec();
         if self.leader.planned.service_named(&spec.name).is_some() {
-            return Err(CommandError::Conflict(format!(
-                "rpc error: code = AlreadyExists desc = name conflicts with an existing object: \
-                 service {} already exists",
-                spec.name
-            )));
+            return Err(CommandError::Conflict(
+                Problem::new(format!(
+                    "rpc error: code = AlreadyExists desc = name conflicts with an existing \
+                     object: service {} already exists",
+                    spec.name
+                ))
+                .about(&spec.name),
+            ));
         }
         let id = ServiceId::new(self.rng.next_u128());
         self.check_spec(&spec, id)?;
@@ -270,10 +274,14 @@ impl Manager {
     /// Marks the service as rolling back, and takes its previous spec.
     fn start_rollback(&self, service: &mut Service, now: Now) -> Result<ServiceSpec, CommandError> {
         let previous = service.previous_spec.take().ok_or_else(|| {
-            CommandError::Invalid(format!(
-                "rpc error: code = FailedPrecondition desc = service {} does not have a previous spec",
-                service.id
-            ))
+            CommandError::Invalid(
+                format!(
+                    "rpc error: code = FailedPrecondition desc = service {} does not have a \
+                     previous spec",
+                    service.id
+                )
+                .into(),
+            )
         })?;
         self.check_rollback_files(&previous.task.container)?;
         service.update_status = previous.schedule.is_none().then(|| UpdateStatus {
@@ -349,10 +357,13 @@ impl Manager {
         let nodes = u64::try_from(planned.nodes().count()).unwrap_or(1).max(1);
         let limit = TASKS_PER_NODE_MAX.saturating_mul(nodes);
         if requested > current && total_other.saturating_add(requested) > limit {
-            return Err(CommandError::Busy(format!(
-                "{requested} replicas plus {total_other} of other services exceed the {limit} that \
-                 {nodes} nodes can hold"
-            )));
+            return Err(CommandError::Busy(
+                format!(
+                    "{requested} replicas plus {total_other} of other services exceed the {limit} \
+                     that {nodes} nodes can hold"
+                )
+                .into(),
+            ));
         }
         self.check_state_size(spec, id)?;
         self.check_networks(spec)?;
@@ -387,13 +398,16 @@ impl Manager {
             total_bytes.saturating_add(bytes_needed(&other.spec))
         });
         if total_bytes > STATE_BYTES_MAX {
-            return Err(CommandError::Busy(format!(
-                "the tasks of all services would use {} MiB of manager memory, but the limit is \
-                 {} MiB; use fewer replicas or a smaller spec, or retain fewer \
-                 finished tasks (--restart-max-attempts, --task-history-limit)",
-                total_bytes >> 20,
-                STATE_BYTES_MAX >> 20
-            )));
+            return Err(CommandError::Busy(
+                format!(
+                    "the tasks of all services would use {} MiB of manager memory, but the limit \
+                     is {} MiB; use fewer replicas or a smaller spec, or retain fewer finished \
+                     tasks (--restart-max-attempts, --task-history-limit)",
+                    total_bytes >> 20,
+                    STATE_BYTES_MAX >> 20
+                )
+                .into(),
+            ));
         }
         Ok(())
     }
@@ -407,10 +421,13 @@ impl Manager {
         let others = self.leader.planned.services().filter(|other| other.id != id);
         let total_other: usize = others.map(|other| other.spec.endpoint.ports.len()).sum();
         if requested > current && total_other + requested > LISTENERS_MAX {
-            return Err(CommandError::Busy(format!(
-                "{requested} published ports plus {total_other} of other services exceed the \
-                 {LISTENERS_MAX} that a node can listen on"
-            )));
+            return Err(CommandError::Busy(
+                format!(
+                    "{requested} published ports plus {total_other} of other services exceed the \
+                     {LISTENERS_MAX} that a node can listen on"
+                )
+                .into(),
+            ));
         }
         Ok(())
     }
@@ -422,7 +439,9 @@ impl Manager {
         old: &[Port],
     ) -> Result<Vec<Port>, CommandError> {
         allocator::ports(&self.leader.planned, spec, id, old).map_err(|error| {
-            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {error}"))
+            CommandError::Invalid(
+                format!("rpc error: code = InvalidArgument desc = {error}").into(),
+            )
         })
     }
 
@@ -475,5 +494,5 @@ fn replicas(mode: &Mode) -> u64 {
 }
 
 fn service_not_found(id: ServiceId) -> CommandError {
-    CommandError::NotFound(format!("service {id} not found"))
+    CommandError::NotFound(format!("service {id} not found").into())
 }

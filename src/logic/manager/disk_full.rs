@@ -45,7 +45,9 @@ impl Manager {
     }
 
     pub(super) fn storage_error(&self) -> CommandError {
-        CommandError::Storage(format!("cannot write the cluster's log: {}", self.last_disk_error))
+        CommandError::Storage(
+            format!("cannot write the cluster's log: {}", self.last_disk_error).into(),
+        )
     }
 
     /// Adds the disk's error to a task that has ended or is outdated, but cannot be replaced for now.
@@ -57,9 +59,10 @@ impl Manager {
             && task.desired == TaskState::Running
             && (task.status.state.is_terminal() || is_outdated());
         if is_stuck {
-            let err = &mut Arc::make_mut(&mut task).status.err;
-            let separator = if err.is_empty() { "" } else { "; " };
-            *err = format!("{err}{separator}the manager {}", self.storage_error());
+            let status = &mut Arc::make_mut(&mut task).status;
+            let separator = if status.err.is_empty() { "" } else { "; " };
+            let deferral = self.storage_error().problem().prefixed("the manager ");
+            status.set_error(status.error().followed_by(separator, deferral));
         }
         task
     }

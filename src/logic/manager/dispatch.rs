@@ -14,7 +14,7 @@ use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_model::cluster::Fence;
 use skep_model::container::ContainerStanding;
-use skep_model::local_data::overlaps;
+use skep_model::data_name::DataName;
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;
 use skep_model::protocol::delivery::{Delivery, Key, LEVEL};
@@ -61,7 +61,7 @@ pub(super) struct Dispatch {
     /// The epoch of the last assignments sent.
     epoch: u64,
     /// The data whose claims are not confirmed yet ([`super::standby_wait`]).
-    unconfirmed: Vec<String>,
+    unconfirmed: Vec<DataName>,
 }
 
 impl Dispatch {
@@ -83,7 +83,7 @@ impl Dispatch {
         self.has_pending = true;
     }
 
-    pub(super) fn set_unconfirmed(&mut self, data: Vec<String>) {
+    pub(super) fn set_unconfirmed(&mut self, data: Vec<DataName>) {
         if self.unconfirmed != data {
             (self.unconfirmed, self.has_changed_claims, self.has_pending) = (data, true, true);
         }
@@ -242,10 +242,10 @@ impl Dispatch {
     }
 }
 
-fn claims_by_node(store: &Store, unconfirmed: &[String]) -> BTreeMap<NodeId, Claims> {
+fn claims_by_node(store: &Store, unconfirmed: &[DataName]) -> BTreeMap<NodeId, Claims> {
     let mut all = Catalog::new(store, None).claims_by_node();
     for (name, claim) in all.values_mut().flat_map(|it| it.iter_mut()) {
-        claim.awaits_standby = unconfirmed.iter().any(|it| overlaps(it, name));
+        claim.awaits_standby = unconfirmed.iter().any(|it| it.overlaps(name));
     }
     all
 }

@@ -14,6 +14,7 @@ use skep_base::time::{Now, Span, Time};
 use skep_model::cluster::Cluster;
 use skep_model::entry::{Change, Precondition};
 use skep_model::object::{Object, ObjectId};
+use skep_model::problem::Problem;
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
@@ -28,8 +29,8 @@ pub(crate) const RAISE_AFTER: Span = Span::from_secs(600);
 /// This release does not support the cluster's feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the swarm is at feature level {cluster}, but this skep supports only level {supported}: install \
-     the release that the managers run"
+    "the swarm is at feature level {cluster}, but this skep supports only level {supported}: \
+     install the release that the managers run"
 )]
 pub struct TooOld {
     /// The cluster's level.
@@ -72,9 +73,9 @@ impl Manager {
             return Ok(Some(Reply::Done));
         }
         if let Some(remedy) = self.blocking_managers(level) {
-            return Err(CommandError::Precondition(format!(
-                "cannot raise the swarm to feature level {level}: {remedy}"
-            )));
+            return Err(CommandError::Precondition(
+                format!("cannot raise the swarm to feature level {level}: {remedy}").into(),
+            ));
         }
         let old = self.leader.planned.cluster().ok_or(CommandError::NotLeader { leader: None })?;
         let current = Precondition::Version(ObjectId::Cluster(old.id), old.meta.version);
@@ -86,11 +87,13 @@ impl Manager {
     /// The error for a change that needs a level above the cluster's.
     pub(super) fn level_too_low(&self, needed: u32) -> CommandError {
         let first = self.blocking_managers(needed).map(|it| it + ", then ").unwrap_or_default();
-        CommandError::Precondition(format!(
-            "this change uses a setting of feature level {needed}, but the swarm is at level {}: \
-             {first}run 'skep upgrade --finalize'",
+        let cause = format!(
+            "this change uses a setting of feature level {needed}, but the swarm is at level {}",
             self.log_level()
-        ))
+        );
+        CommandError::Precondition(
+            Problem::new(cause).run(format!("{first}run"), "skep upgrade --finalize"),
+        )
     }
 
     /// Refuses a change that needs a higher feature level than the log has.

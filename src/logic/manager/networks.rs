@@ -6,6 +6,7 @@ use skep_base::id::NetworkId;
 use skep_model::name::Name;
 use skep_model::network::{GWBRIDGE, Network, NetworkSpec, PREDEFINED, Subnet};
 use skep_model::object::{Object, ObjectId};
+use skep_model::problem::Problem;
 use skep_model::service::{PublishMode, ServiceSpec};
 use skep_model::task::Task;
 
@@ -26,16 +27,19 @@ impl Manager {
             None => subnets::next_subnet(planned).ok_or_else(|| {
                 CommandError::Precondition(
                     "the address pools of this swarm are exhausted; specify a subnet with --subnet"
-                        .to_owned(),
+                        .into(),
                 )
             })?,
         };
         check_addresses(&spec, subnet)?;
         if let Some(holder) = subnets::holder(planned, subnet) {
-            return Err(CommandError::Invalid(format!(
-                "invalid pool request: Pool overlaps with other one on this address space: {subnet} \
-                 with {holder}"
-            )));
+            return Err(CommandError::Invalid(
+                format!(
+                    "invalid pool request: Pool overlaps with other one on this address space: \
+                     {subnet} with {holder}"
+                )
+                .into(),
+            ));
         }
         let id = NetworkId::new(self.rng.next_u128());
         let defaults = Network::new(id, spec.name, subnet);
@@ -56,26 +60,27 @@ impl Manager {
     fn check_new_network(&self, spec: &NetworkSpec) -> Result<(), CommandError> {
         let planned = &self.leader.planned;
         let name = &spec.name;
-        Name::new(name).map_err(|bad| CommandError::Invalid(bad.to_string()))?;
+        Name::new(name).map_err(|bad| CommandError::Invalid(bad.to_string().into()))?;
         if PREDEFINED.contains(&name.as_str()) || planned.network_named(name).is_some() {
-            return Err(CommandError::Conflict(format!("network with name {name} already exists")));
+            return Err(CommandError::Conflict(
+                Problem::new(format!("network with name {name} already exists")).about(name),
+            ));
         }
         if planned.networks().count() >= NETWORKS_MAX {
-            return Err(CommandError::Busy(format!(
-                "a swarm has at most {NETWORKS_MAX} networks; remove one first"
-            )));
+            return Err(CommandError::Busy(
+                format!("a swarm has at most {NETWORKS_MAX} networks; remove one first").into(),
+            ));
         }
         if !spec.ingress {
             return Ok(());
         }
         if spec.attachable {
-            return Err(CommandError::Invalid("ingress network cannot be attachable".to_owned()));
+            return Err(CommandError::Invalid("ingress network cannot be attachable".into()));
         }
         match planned.networks().find(|network| network.ingress) {
-            Some(old) => Err(CommandError::Conflict(format!(
-                "ingress network ({}) is already present",
-                old.id
-            ))),
+            Some(old) => Err(CommandError::Conflict(
+                format!("ingress network ({}) is already present", old.id).into(),
+            )),
             None => Ok(()),
         }
     }
@@ -84,12 +89,12 @@ impl Manager {
     /// block the removal.
     pub(super) fn remove_network(&mut self, request: Request, id: NetworkId) -> CommandOutcome {
         let planned = &self.leader.planned;
-        let missing = || CommandError::NotFound(format!("network {id} not found"));
+        let missing = || CommandError::NotFound(format!("network {id} not found").into());
         let network = planned.network(id).ok_or_else(missing)?;
         if network.name == GWBRIDGE {
-            return Err(CommandError::Precondition(format!(
-                "{GWBRIDGE} is a pre-defined network and cannot be removed"
-            )));
+            return Err(CommandError::Precondition(
+                format!("{GWBRIDGE} is a pre-defined network and cannot be removed").into(),
+            ));
         }
         let publishes = |spec: &ServiceSpec| {
             spec.endpoint.ports.iter().any(|port| port.mode == PublishMode::Ingress)
@@ -97,25 +102,26 @@ impl Manager {
         if network.ingress
             && let Some(service) = planned.services().find(|service| publishes(&service.spec))
         {
-            return Err(CommandError::Precondition(format!(
-                "ingress network cannot be removed because service {} depends on it",
-                service.id
-            )));
+            return Err(CommandError::Precondition(
+                format!(
+                    "ingress network cannot be removed because service {} depends on it",
+                    service.id
+                )
+                .into(),
+            ));
         }
         if let Some(service) = planned.services_using(ObjectId::Network(id)).next() {
-            return Err(CommandError::Precondition(format!(
-                "network {id} is in use by service {}",
-                service.id
-            )));
+            return Err(CommandError::Precondition(
+                format!("network {id} is in use by service {}", service.id).into(),
+            ));
         }
         let is_attached = |task: &&Arc<Task>| {
             task.is_active() && task.addresses.iter().any(|address| address.network == id)
         };
         if let Some(task) = planned.tasks().find(is_attached) {
-            return Err(CommandError::Precondition(format!(
-                "network {id} is in use by task {}",
-                task.id
-            )));
+            return Err(CommandError::Precondition(
+                format!("network {id} is in use by task {}", task.id).into(),
+            ));
         }
         let version = network.meta.version;
         self.remove(request, ObjectId::Network(id), version)
@@ -132,9 +138,9 @@ impl Manager {
         )
         .map_err(CommandError::Invalid)?;
         allocator::check_networks(store, spec).map_err(|error| match error {
-            AddressError::NoNetwork(_) => CommandError::NotFound(error.to_string()),
+            AddressError::NoNetwork(_) => CommandError::NotFound(error.problem()),
             AddressError::NoIngress | AddressError::Exhausted(_) => {
-                CommandError::Precondition(error.to_string())
+                CommandError::Precondition(error.problem())
             }
         })
     }
@@ -143,7 +149,9 @@ impl Manager {
 /// Checks that the gateway and range are inside the subnet.
 fn check_addresses(spec: &NetworkSpec, subnet: Subnet) -> Result<(), CommandError> {
     let refuse = |what: String| {
-        Err(CommandError::Invalid(format!("invalid network config: {what}: it is not in {subnet}")))
+        Err(CommandError::Invalid(
+            format!("invalid network config: {what}: it is not in {subnet}").into(),
+        ))
     };
     if let Some(gateway) = spec.gateway.filter(|gateway| !subnet.contains(*gateway)) {
         return refuse(format!("invalid gateway {gateway}"));

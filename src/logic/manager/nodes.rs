@@ -63,10 +63,10 @@ impl Manager {
         if old.spec.role == Role::Manager && spec.role == Role::Worker {
             let managers = self.leader.planned.nodes().filter(|it| it.spec.role == Role::Manager);
             if managers.count() <= 1 {
-                return Err(CommandError::Precondition(LAST_MANAGER.to_owned()));
+                return Err(CommandError::Precondition(LAST_MANAGER.into()));
             }
             if !self.has_quorum_without(request.now, id) {
-                return Err(CommandError::Precondition(LOSS_OF_QUORUM.to_owned()));
+                return Err(CommandError::Precondition(LOSS_OF_QUORUM.into()));
             }
         }
         let is_promotion = old.spec.role == Role::Worker && spec.role == Role::Manager;
@@ -75,7 +75,7 @@ impl Manager {
                 "node {} cannot be a manager, because the managers cannot connect to it: open or \
                  forward 2377/tcp, 7946/udp and 7947/tcp to it, and restart its daemon",
                 old.display_name()
-            )));
+            ).into()));
         }
         if is_promotion && self.is_too_old(id) {
             return Err(CommandError::Precondition(format!(
@@ -83,7 +83,7 @@ impl Manager {
                  promoting it",
                 old.display_name(),
                 self.log_level()
-            )));
+            ).into()));
         }
         let mut node = old.as_ref().clone();
         node.spec = spec;
@@ -109,13 +109,13 @@ impl Manager {
             return Err(CommandError::Precondition(format!(
                 "rpc error: code = FailedPrecondition desc = node {id} is a cluster manager and is \
                  a member of the raft cluster. It must be demoted to worker before removal"
-            )));
+            ).into()));
         }
         if !force && self.leader.nodes.state(id) == NodeState::Ready {
             return Err(CommandError::Precondition(format!(
                 "rpc error: code = FailedPrecondition desc = node {id} is not down and can't be \
                  removed"
-            )));
+            ).into()));
         }
         let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
         let mut changes: Vec<Change> = self.revoke_certificate(id).into_iter().collect();
@@ -378,7 +378,7 @@ const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempti
     last manager of the swarm";
 
 fn node_not_found(id: NodeId) -> CommandError {
-    CommandError::NotFound(format!("node {id} not found"))
+    CommandError::NotFound(format!("node {id} not found").into())
 }
 
 pub(super) fn dispatcher_of(store: &Store) -> Dispatcher {

@@ -5,6 +5,7 @@ use skep_base::id::{ConfigId, ResourceId, SecretId};
 use skep_model::entry::{Change, Precondition};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::payload::{Config, PayloadKind, Secret, check_name};
+use skep_model::problem::Problem;
 use skep_model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use skep_model::service::{ContainerSpec, Labels};
 
@@ -92,10 +93,14 @@ impl Manager {
         previous: &ContainerSpec,
     ) -> Result<(), CommandError> {
         self.leader.planned.check_files(previous).map_err(|reason| {
-            CommandError::Invalid(format!(
-                "cannot roll back, because the previous spec uses something that was removed: \
-                 {reason}; create it again and use 'service update' instead"
-            ))
+            CommandError::Invalid(
+                reason
+                    .prefixed(
+                        "cannot roll back, because the previous spec uses something that was \
+                         removed: ",
+                    )
+                    .suffixed("; create it again and use 'service update' instead"),
+            )
         })
     }
 
@@ -108,10 +113,13 @@ impl Manager {
         payload: Vec<u8>,
     ) -> CommandOutcome {
         if payload.len() > PAYLOAD_BYTES_MAX {
-            return Err(CommandError::Invalid(format!(
-                "resource of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
-                payload.len()
-            )));
+            return Err(CommandError::Invalid(
+                format!(
+                    "resource of {} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes",
+                    payload.len()
+                )
+                .into(),
+            ));
         }
         let old = self.leader.planned.resource_named(&kind, &name);
         let mut conditions = Vec::new();
@@ -145,18 +153,21 @@ fn check_version(current: u64, expected: u64) -> Result<(), CommandError> {
 
 fn check_payload(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
     check_name(&new.name).and_then(|()| kind.check_data(&new.data, &new.labels)).map_err(|text| {
-        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
+        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
     })
 }
 
 fn already_exists(kind: &str, name: &str) -> CommandError {
-    CommandError::Conflict(format!(
-        "rpc error: code = AlreadyExists desc = {kind} {name} already exists"
-    ))
+    CommandError::Conflict(
+        Problem::new(format!(
+            "rpc error: code = AlreadyExists desc = {kind} {name} already exists"
+        ))
+        .about(name),
+    )
 }
 
 fn not_found(kind: &str, id: &dyn std::fmt::Display) -> CommandError {
-    CommandError::NotFound(format!("{kind} {id} not found"))
+    CommandError::NotFound(format!("{kind} {id} not found").into())
 }
 
 fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), CommandError> {
@@ -165,11 +176,14 @@ fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), Comman
         1 => "service",
         _ => "services",
     };
-    Err(CommandError::Invalid(format!(
-        "rpc error: code = InvalidArgument desc = {kind} '{name}' is in use by the following \
-         {services}: {}",
-        users.join(", ")
-    )))
+    Err(CommandError::Invalid(
+        Problem::new(format!(
+            "rpc error: code = InvalidArgument desc = {kind} '{name}' is in use by the following \
+             {services}: {}",
+            users.join(", ")
+        ))
+        .about_all(&users),
+    ))
 }
 
 #[cfg(test)]

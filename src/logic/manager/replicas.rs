@@ -17,9 +17,8 @@ impl Manager {
         self.require_level(LEVEL)?;
         let (store, nodes) = (&self.leader.planned, &self.leader.nodes);
         let service = store.task(command.task).and_then(|it| store.service(it.service));
-        let service = service.ok_or_else(|| {
-            CommandError::Conflict("the container has just been removed".to_owned())
-        })?;
+        let service = service
+            .ok_or_else(|| CommandError::Conflict("the container has just been removed".into()))?;
         let mut tx = Transaction::new(store, nodes, &mut self.rng, request.now);
         execute_replica_command(&mut tx, service, command);
         let (id, changes) = (service.id, tx.into_changes());

@@ -184,7 +184,8 @@ impl Manager {
     /// Records a status. States only advance, but a status with the same state replaces the old
     /// one.
     pub(super) fn record_status(&mut self, now: Now, node: NodeId, id: TaskId, status: TaskStatus) {
-        let status = truncate_status(status);
+        // The report stays pending until the store has exactly this status.
+        let status = truncate_status(status, self.log_level());
         let Some(task) = self.leader.planned.task(id) else { return };
         let current = self.leader.reports.status(task);
         if status.state < current.state || &status == current {

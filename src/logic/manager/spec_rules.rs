@@ -4,6 +4,7 @@
 use skep_base::encoding::schema;
 use skep_base::id::NodeId;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::service::ServiceSpec;
 
 use crate::allocator::fixed;
@@ -17,9 +18,12 @@ use crate::view::View;
 pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandError> {
     if let Some(current) = view.services.iter().find(|it| it.spec.name == spec.name) {
         check_change(&current.spec, spec).map_err(|error| {
-            let remedy =
-                format!("run 'skep service rm {}' first, which keeps its volumes", spec.name);
-            CommandError::Unimplemented(format!("{error}: {remedy}"))
+            let problem = error
+                .problem()
+                .next_remedy(": ")
+                .mention("run", format!("skep service rm {}", spec.name))
+                .advise(" first, which keeps its volumes");
+            CommandError::Unimplemented(problem)
         })?;
     }
     let constraints = check_expressions(spec)?;
@@ -32,11 +36,13 @@ pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandEr
     .map_err(CommandError::Invalid)?;
     let needed = schema::required_level(spec).max(spec.task.container.implicit_level());
     if let Some(cluster) = view.cluster.as_ref().filter(|it| it.feature_level < needed) {
-        return Err(CommandError::Precondition(format!(
-            "the service needs feature level {needed}, but the swarm is at level {}: upgrade all \
-             managers, then run 'skep upgrade --finalize'",
-            cluster.feature_level
-        )));
+        return Err(CommandError::Precondition(
+            Problem::new(format!(
+                "the service needs feature level {needed}, but the swarm is at level {}",
+                cluster.feature_level
+            ))
+            .run("upgrade all managers, then run", "skep upgrade --finalize"),
+        ));
     }
     let nodes = view.nodes.iter().map(|(node, _)| node);
     Ok(nodes.filter(|node| constraints.iter().all(|it| it.matches(node))).map(|it| it.id).collect())
@@ -49,11 +55,11 @@ pub(super) fn check_expressions(spec: &ServiceSpec) -> Result<Vec<Constraint<'_>
         let checked =
             Constraint::parse(text).and_then(|constraint| constraint.check().map(|()| constraint));
         constraints.push(checked.map_err(|error| {
-            CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}"))
+            CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}").into())
         })?);
     }
     template::expand_container(&spec.task.container, None).map_err(|text| {
-        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}"))
+        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
     })?;
     Ok(constraints)
 }
@@ -61,17 +67,23 @@ pub(super) fn check_expressions(spec: &ServiceSpec) -> Result<Vec<Constraint<'_>
 /// An update cannot change a service's name or mode.
 pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandError> {
     let refuse = |text: &str| {
-        Err(CommandError::Unimplemented(format!("rpc error: code = Unimplemented desc = {text}")))
+        Err(CommandError::Unimplemented(
+            format!("rpc error: code = Unimplemented desc = {text}").into(),
+        ))
     };
     if old.name != new.name {
         return refuse("renaming services is not supported");
     }
     if !new.stopped && label::DETACHED.is_set(&new.labels) {
-        return Err(CommandError::Precondition(format!(
-            "service {} lacks a network, because a change of addresses was interrupted: run 'skep \
-             compose up -d' with the file and profile that define it",
-            new.name
-        )));
+        return Err(CommandError::Precondition(
+            Problem::new(format!(
+                "service {} lacks a network, because a change of addresses was interrupted",
+                new.name
+            ))
+            .about(&new.name)
+            .mention("run", "skep compose up -d")
+            .advise(" with the file and profile that define it"),
+        ));
     }
     let same_mode = std::mem::discriminant(&old.mode) == std::mem::discriminant(&new.mode);
     if same_mode { Ok(()) } else { refuse("service mode change is not allowed") }

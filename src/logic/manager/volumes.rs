@@ -2,6 +2,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Time};
+use skep_model::data_name::DataName;
 use skep_model::standby::{self, StandbyCommand};
 use skep_model::volume::ClaimCommand;
 use skep_model::volume_copy;
@@ -13,7 +14,7 @@ use crate::command::CommandError;
 use crate::orchestrator::{self, Transaction};
 
 impl Manager {
-    pub(super) fn release_volume(&mut self, request: Request, name: &str) -> CommandOutcome {
+    pub(super) fn release_volume(&mut self, request: Request, name: &DataName) -> CommandOutcome {
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now)
             .with_deferred(&leader.deferred_descriptions);

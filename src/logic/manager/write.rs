@@ -53,7 +53,7 @@ impl Manager {
         if self.state_bytes.saturating_add(self.bytes_since_snapshot) > STATE_BYTES_MAX
             && !entry.frees_space()
         {
-            return Err(CommandError::Busy(STATE_LIMIT_MESSAGE.to_owned()));
+            return Err(CommandError::Busy(STATE_LIMIT_MESSAGE.into()));
         }
         self.propose(request.now, entry, vec![request.id])
     }
@@ -94,13 +94,14 @@ impl Manager {
         let level = self.log_level();
         let encoded_entry = codec::encode_entry(&entry, level).map_err(|error| match error {
             CodecError::Wire(WireError::Level { needed, .. }) => self.level_too_low(needed),
-            CodecError::Wire(WireError::TooLong { length, limit, .. }) => {
-                CommandError::Invalid(format!(
+            CodecError::Wire(WireError::TooLong { length, limit, .. }) => CommandError::Invalid(
+                format!(
                     "this change is too large: it has {length} bytes, and the limit is {limit}; a \
                      service counts with both its current and its previous spec"
-                ))
-            }
-            error => CommandError::Invalid(format!("cannot write this change: {error}")),
+                )
+                .into(),
+            ),
+            error => CommandError::Invalid(format!("cannot write this change: {error}").into()),
         })?;
         if level < FEATURE_LEVEL {
             // The leader must apply exactly what its followers decode.
@@ -134,13 +135,13 @@ impl Manager {
             ProposeError::Transferring => CommandError::NotLeader { leader: None },
             ProposeError::Full => busy_error(),
             ProposeError::ChangeInProgress => {
-                CommandError::Busy(format!("{error}; try again in a moment"))
+                CommandError::Busy(format!("{error}; try again in a moment").into())
             }
             ProposeError::TooLarge(_) => {
-                CommandError::Invalid(format!("cannot write this change: {error}"))
+                CommandError::Invalid(format!("cannot write this change: {error}").into())
             }
-            ProposeError::QuorumLost => CommandError::Precondition(LOSS_OF_QUORUM.to_owned()),
-            ProposeError::InvalidChange => CommandError::Precondition(error.to_string()),
+            ProposeError::QuorumLost => CommandError::Precondition(LOSS_OF_QUORUM.into()),
+            ProposeError::InvalidChange => CommandError::Precondition(error.to_string().into()),
         }
     }
 
@@ -239,7 +240,7 @@ pub(super) const LOSS_OF_QUORUM: &str = "rpc error: code = FailedPrecondition de
     member from the raft: this would result in a loss of quorum";
 
 fn busy_error() -> CommandError {
-    CommandError::Busy("too many writes are waiting for the disk; try again in a moment".to_owned())
+    CommandError::Busy("too many writes are waiting for the disk; try again in a moment".into())
 }
 
 /// All service ids in the store, including removed services that still have tasks.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Time;
+use skep_model::data_name::DataName;
 use skep_model::event::Event;
 use skep_model::node::{Availability, NodeDescription, Role};
 use skep_model::protocol::peer::{CertificateId, CloseReason, Refusal};
@@ -136,7 +137,7 @@ pub enum Output {
     StartStandbyOperation(standby::io::Operation),
     CancelStandbyOperation(u64),
     /// Let tasks use these volumes and bind sources, although no leader has confirmed their claims.
-    UseUnconfirmed(Vec<String>),
+    UseUnconfirmed(Vec<DataName>),
     Stopped,
 }
 

@@ -111,7 +111,7 @@ impl Proposals {
     ) -> Option<Input> {
         self.pending.remove(&request);
         if self.pending.len() >= PENDING_MAX && !matches!(waiter, Waiter::Node(_)) {
-            out.push(respond(request, Err(CommandError::Busy(BUSY.to_owned()))));
+            out.push(respond(request, Err(CommandError::Busy(BUSY.into()))));
             return None;
         }
         self.pending.insert(request, waiter);
@@ -233,7 +233,7 @@ const fn is_removal(command: &Command) -> bool {
 }
 
 pub(super) fn refuse_non_manager(request: RequestId) -> Output {
-    respond(request, Err(CommandError::Precondition("this node is not a manager".to_owned())))
+    respond(request, Err(CommandError::Precondition("this node is not a manager".into())))
 }
 
 const fn respond(request: RequestId, reply: CommandResult) -> Output {

@@ -5,6 +5,7 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::address::host_of;
 use skep_model::node::{NodeState, Role};
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::ManagerAddress;
 
 use crate::dispatcher::is_sole_manager;
@@ -29,7 +30,7 @@ pub fn advice(
     manager: &Manager,
     addresses: &[ManagerAddress],
     last_seen: &BTreeMap<NodeId, Time>,
-) -> String {
+) -> Problem {
     let is_online = |id: &NodeId| {
         *id == local || last_seen.get(id).is_some_and(|at| now.since(*at) < MISSING_AFTER)
     };
@@ -46,20 +47,20 @@ pub fn advice(
     format_advice(&missing, manager.raft().is_electing(now, MISSING_AFTER))
 }
 
-fn format_advice(missing: &[String], is_electing: bool) -> String {
-    let remedy = match missing {
-        [] if is_electing => "The managers reach each other, but their election has not \
-            finished: check the managers' logs for slow or full disks."
-            .to_owned(),
-        [] => "No manager appears to be offline: check that they reach each other on 2377/tcp."
-            .to_owned(),
-        names => format!(
-            "Unreachable managers: {}. Bring them back online or, if they are lost for good, run \
-             'skep takeover' on this node.",
-            names.join(", ")
-        ),
+fn format_advice(missing: &[String], is_electing: bool) -> Problem {
+    let problem = match missing {
+        [] if is_electing => {
+            Problem::new("The managers reach each other, but their election has not finished")
+                .advise("check the managers' logs for slow or full disks.")
+        }
+        [] => Problem::new("No manager appears to be offline")
+            .advise("check that they reach each other on 2377/tcp."),
+        names => Problem::new(format!("Unreachable managers: {}", names.join(", ")))
+            .separated_by(". ")
+            .mention("Bring them back online or, if they are lost for good, run", "skep takeover")
+            .advise(" on this node."),
     };
-    format!("{remedy} Tasks keep running, and 'skep ps' lists this node's.")
+    problem.mention(" Tasks keep running, and", "skep ps").advise(" lists this node's.")
 }
 
 /// Returns the reason why this manager may not leave without `--force`. As in Docker, a manager
@@ -113,12 +114,13 @@ mod tests {
 
     #[test]
     fn a_new_cluster_is_suggested_only_if_a_manager_is_missing() {
-        let text = format_advice(&["pi2 (10.0.0.2)".to_owned(), "pi3".to_owned()], false);
+        let text =
+            format_advice(&["pi2 (10.0.0.2)".to_owned(), "pi3".to_owned()], false).to_string();
         assert!(text.starts_with("Unreachable managers: pi2 (10.0.0.2), pi3. "), "{text}");
         assert!(text.contains("'skep takeover'"), "{text}");
-        let text = format_advice(&[], true);
+        let text = format_advice(&[], true).to_string();
         assert!(text.contains("election") && !text.contains("2377"), "{text}");
-        let text = format_advice(&[], false);
+        let text = format_advice(&[], false).to_string();
         assert!(text.contains("2377/tcp") && !text.contains("takeover"), "{text}");
     }
 

@@ -7,6 +7,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
+use skep_model::data_name::DataName;
 use skep_model::standby::Phase;
 
 use super::Context;
@@ -20,7 +21,7 @@ const LINK_INTERVAL: Span = Span::from_secs(1);
 #[derive(Debug)]
 pub(super) struct StartAlone {
     /// The data that still waits, with its delay.
-    waiting: Vec<(String, Span)>,
+    waiting: Vec<(DataName, Span)>,
     /// Without a link, this node cannot learn of a takeover. That time does not count.
     time_with_link: Span,
     checked_at: Time,
@@ -57,14 +58,14 @@ impl StartAlone {
 }
 
 /// The data on `local` whose standbys all allow a start without the other manager, and after how long.
-fn delays(manager: &Manager, local: NodeId) -> Option<Vec<(String, Span)>> {
+fn delays(manager: &Manager, local: NodeId) -> Option<Vec<(DataName, Span)>> {
     let voters = &manager.raft().members().voters;
     if voters.len() != 2 || !voters.contains(&local) {
         return None;
     }
     let store = manager.store_at_end_of_log()?;
     let standbys = store.standbys();
-    let delay = |name: &str| {
+    let delay = |name: &DataName| {
         let own = standbys.iter().filter(|it| it.covers(name) || it.excludes(name));
         let delays = own.filter(|it| it.phase != Phase::Removing).map(|standby| {
             standby.settings.start_alone_after.filter(|_| !standby.phase.blocks_tasks())

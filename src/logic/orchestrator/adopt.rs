@@ -76,6 +76,7 @@ pub(crate) fn adopt(tx: &mut Transaction<'_>, chain: &RestartChain) -> bool {
             state: TaskState::Failed,
             timestamp: tx.now.wall,
             err: ERR_STATUS_LOST.to_owned(),
+            problem: None,
             ..base.status.clone()
         };
         base.status = chain.status.clone().unwrap_or(unknown);

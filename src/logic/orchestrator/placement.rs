@@ -7,6 +7,7 @@
 use skep_base::id::{NodeId, TaskId};
 use skep_model::label;
 use skep_model::node::{Availability, NodeState};
+use skep_model::problem::Problem;
 use skep_model::service::Mode;
 use skep_model::task::{Task, TaskState};
 
@@ -199,10 +200,10 @@ fn discount_predecessors(tx: &mut Transaction<'_>, slots: &Slots) {
 }
 
 /// The service's virtual addresses, one for each network that it is on.
-fn allocate_vips(tx: &mut Transaction<'_>) -> Result<(), String> {
+fn allocate_vips(tx: &mut Transaction<'_>) -> Result<(), Problem> {
     let mut picker = tx.picker.clone();
     let vips = allocator::vips(tx.store, &mut picker, tx.service());
-    let vips = vips.map_err(|error| error.to_string())?;
+    let vips = vips.map_err(|error| error.problem())?;
     tx.picker = picker;
     if tx.service().vips != vips {
         tx.service_mut().vips = vips;
@@ -218,7 +219,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot_tasks: &[TaskId], slot: &Slo
     }
     allocator::fixed::lend(tx.service(), &mut task);
     if let Err(error) = allocator::addresses(tx.store, &mut tx.picker, &mut task) {
-        mark_waiting(tx, id, TaskState::New, "created", error.to_string());
+        mark_waiting(tx, id, TaskState::New, "created", error.problem());
         return false;
     }
     let placed = match (moves::blocker(tx, &task).or_else(|| address_blocker(tx, &task)), task.node)
@@ -227,7 +228,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot_tasks: &[TaskId], slot: &Slo
         (None, Some(node)) => {
             tx.nodes().set_memory_policy(MemoryPolicy::Prefer);
             let placed = tx.nodes().place_among(&[node], &mut task, &slot.replaced);
-            placed.map(|_| scheduler::MESSAGE_CONFIRMED)
+            placed.map(|_| scheduler::MESSAGE_CONFIRMED).map_err(Problem::new)
         }
         (None, None) => choose_node(tx, &mut task, slot).and_then(|_| {
             let Some(reason) = moves::blocker(tx, &task) else {
@@ -257,7 +258,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot_tasks: &[TaskId], slot: &Slo
 }
 
 /// Why the task waits, if a stopping task of another service still has its fixed address.
-fn address_blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+fn address_blocker(tx: &Transaction<'_>, task: &Task) -> Option<Problem> {
     task.spec.fixed_addresses().find_map(|fixed| {
         let mut holders = tx
             .store
@@ -265,10 +266,13 @@ fn address_blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
             .filter(|it| it.service != task.service && it.addresses.contains(&fixed));
         let holder = holders
             .find(|it| it.is_assigned() && !it.status.state.is_terminal() && !tx.is_lost(it))?;
-        Some(format!(
-            "a task of service {} still has the address {}",
-            holder.service_name, fixed.address
-        ))
+        Some(
+            Problem::new(format!(
+                "a task of service {} still has the address {}",
+                holder.service_name, fixed.address
+            ))
+            .about(&holder.service_name),
+        )
     })
 }
 
@@ -276,7 +280,7 @@ fn choose_node(
     tx: &mut Transaction<'_>,
     task: &mut Task,
     slot: &SlotHints,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, Problem> {
     let location = locate(&tx.data, tx.service(), task)?;
     tx.nodes().set_memory_policy(slot.memory_policy);
     let allowed = |node: &NodeId| location.as_ref().is_none_or(|it| it.nodes.contains(node));
@@ -301,7 +305,7 @@ fn choose_node(
     }
     tx.nodes().place(task).or_else(|reason| {
         let nodes: Vec<_> = slot.replaced.iter().filter_map(|id| tx.task(*id)?.node).collect();
-        tx.nodes().place_among(&nodes, task, &slot.replaced).or(Err(reason))
+        tx.nodes().place_among(&nodes, task, &slot.replaced).or(Err(Problem::new(reason)))
     })
 }
 
@@ -311,13 +315,13 @@ fn mark_waiting(
     id: TaskId,
     state: TaskState,
     message: &str,
-    err: String,
+    err: Problem,
 ) {
     let wall = tx.now.wall;
     if let Some(task) = tx.edit(id)
-        && (task.status.state != state || task.status.err != err)
+        && (task.status.state != state || task.status.err != err.to_string())
     {
         task.status = status(state, wall, message);
-        task.status.err = err;
+        task.status.set_error(err);
     }
 }

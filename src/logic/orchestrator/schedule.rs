@@ -11,6 +11,7 @@
 use skep_base::collections::BTreeSet;
 use skep_base::time::{Span, Time, Wall};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::{JobStatus, Runs, Service, ServiceSpec};
 use skep_model::task::{Task, TaskState};
 
@@ -46,7 +47,7 @@ pub(crate) fn job_status(
     spec: &ServiceSpec,
     is_forced: bool,
     now: Wall,
-) -> Result<Option<JobStatus>, String> {
+) -> Result<Option<JobStatus>, Problem> {
     let last = old.and_then(|it| it.job);
     if spec.schedule.is_none() {
         return Ok(jobs::next_run(spec.mode, last, now));
@@ -58,10 +59,10 @@ pub(crate) fn job_status(
     let Some(old) = old else { return Ok(Some(job)) };
     job.runs.is_running |= store.tasks_of_service(old.id).any(|it| it.is_active());
     if is_forced && job.runs.is_running {
-        return Err(format!(
-            "job {0} is still running: wait for it, or see 'skep service ps {0}'",
-            spec.name
-        ));
+        let name = &spec.name;
+        return Err(Problem::new(format!("job {name} is still running"))
+            .about(name)
+            .mention("wait for it, or see", format!("skep service ps {name}")));
     }
     Ok(Some(if is_forced { started(store, old, job, now) } else { job }))
 }

@@ -386,7 +386,7 @@ impl<'a> Transaction<'a> {
         let mut changes = Vec::new();
         for (name, record) in self.data.changed {
             let payload = (record != VolumeRecord::default()).then(|| record.encode());
-            let key = (volume::RESOURCE_KIND, name);
+            let key = (volume::RESOURCE_KIND, name.to_string());
             changes.extend(resource_change(self.store, self.rng, key, payload));
         }
         for (id, record) in self.moves {

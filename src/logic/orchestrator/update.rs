@@ -11,6 +11,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::service::{
     FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
     UpdateStatus,
@@ -473,7 +474,7 @@ fn handle_failure(
 fn restore_previous_spec(
     tx: &mut Transaction<'_>,
     restarted_from: Option<u64>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let index = tx.index;
     if let Some(force_update) = restarted_from {
         let service = tx.service_mut();
@@ -494,7 +495,10 @@ fn restore_previous_spec(
     let ports = allocator::ports(tx.store, &spec, service.id, &service.ports);
     let ports = ports.map_err(|error| error.to_string())?;
     if let Some(other) = allocator::displaced(tx.store, service.id, &ports).next() {
-        return Err(format!("service {} publishes one of its ports", other.spec.name));
+        return Err(Problem::new(format!(
+            "service {} publishes one of its ports",
+            other.spec.name
+        )));
     }
     let service = tx.service_mut();
     service.vips = allocator::fixed::vips_after_update(service, &spec);

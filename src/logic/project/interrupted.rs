@@ -1,10 +1,10 @@
 //! Reports the commands that have left a project halfway, each with the command that ends the alarm.
 
 use skep_model::label;
+use skep_model::problem::{Problem, argument};
 use skep_model::project_record::ProjectRecord;
 use skep_model::service::Service;
 use skep_model::update_labels::UpdateLabels;
-use skep_model::volume::argument;
 
 use super::Project;
 
@@ -15,42 +15,51 @@ impl<'a> Project<'a> {
     }
 
     /// Names the services that `compose backup --stop` has not started again.
-    pub(super) fn backup_problem(&self) -> Option<String> {
+    pub(super) fn backup_problem(&self) -> Option<Problem> {
         let keys =
             self.stopped_by_backup().filter_map(|service| label::SERVICE.get(&service.spec.labels));
         let mut keys = Vec::from_iter(keys.map(argument));
         keys.sort_unstable();
         (!keys.is_empty()).then(|| {
-            format!(
-                "a backup has stopped {}, and has not ended: unless it still runs on another \
-                 manager, run '{} start {}'",
-                keys.join(", "),
-                self.command(),
-                keys.join(" ")
-            )
+            Problem::new(format!("a backup has stopped {}, and has not ended", keys.join(", ")))
+                .run(
+                    "unless it still runs on another manager, run",
+                    format!("{} start {}", self.command(), keys.join(" ")),
+                )
         })
     }
 }
 
 /// The problem of a project without services. While it has some, they report an unfinished update.
-pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<String> {
+pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<Problem> {
     let command = format!("skep compose -p {}", argument(name));
     if !record.restoring.is_empty() {
-        return Some(format!(
-            "its restore has not ended. If you no longer need its volumes, run '{command} down \
-             --volumes'. Otherwise wait for it, or run '{command} restore {}' in its folder",
-            argument(&record.restoring)
-        ));
+        return Some(
+            Problem::new("its restore has not ended")
+                .separated_by(". ")
+                .mention(
+                    "If you no longer need its volumes, run",
+                    format!("{command} down --volumes"),
+                )
+                .mention(
+                    ". Otherwise wait for it, or run",
+                    format!("{command} restore {}", argument(&record.restoring)),
+                )
+                .advise(" in its folder"),
+        );
     }
     let mut removed = record.removed.iter();
     let service = removed.find(|service| UpdateLabels::read(&service.labels).is_unfinished())?;
     (!record.history.is_retired).then(|| {
-        format!(
-            "it is down, and the update of {} is unfinished, so its data may be half migrated. If \
-             you no longer need its volumes, run '{command} down --volumes'. Otherwise restore a \
-             backup, or run '{command} create' in its folder, and then '{command} update' for the \
-             choices",
+        Problem::new(format!(
+            "it is down, and the update of {} is unfinished, so its data may be half migrated",
             service.name
-        )
+        ))
+        .about(&service.name)
+        .separated_by(". ")
+        .mention("If you no longer need its volumes, run", format!("{command} down --volumes"))
+        .mention(". Otherwise restore a backup, or run", format!("{command} create"))
+        .mention(" in its folder, and then", format!("{command} update"))
+        .advise(" for the choices")
     })
 }

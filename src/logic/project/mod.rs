@@ -11,16 +11,18 @@ mod standby;
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{
     LeftOut, ProjectFolder, ProjectGroup, ProjectNotice, ProjectState,
 };
 use skep_model::host_path::may_hold_data;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
-use skep_model::local_data::{contains, parse_volume_name};
+use skep_model::local_data::parse_volume_name;
+use skep_model::problem::{Details, Problem, argument};
 use skep_model::project_record::{Folder, ProjectRecord};
 use skep_model::service::Service;
-use skep_model::volume::{Claim, argument, is_bind};
+use skep_model::volume::Claim;
 
 use super::data::locate::followed_claim;
 use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
@@ -43,7 +45,7 @@ struct Part<'a> {
     node: NodeId,
     group: Group<'a>,
     /// What the project itself mounts.
-    own: Vec<String>,
+    own: Vec<DataName>,
 }
 
 impl<'a> Project<'a> {
@@ -76,7 +78,7 @@ impl<'a> Project<'a> {
 
     /// Whether a container of this project's `compose run` has made the claim on a named volume. The
     /// claim outlives the container, and keeps only its name: `PROJECT_SERVICE-run-NUMBER`.
-    fn is_claim_of_run(&self, data: &str, claim: &Claim) -> bool {
+    fn is_claim_of_run(&self, data: &DataName, claim: &Claim) -> bool {
         let Some((service, number)) = claim.service.rsplit_once("-run-") else { return false };
         let is_in =
             |project: &str| service.strip_prefix(project).is_some_and(|key| key.starts_with('_'));
@@ -84,8 +86,8 @@ impl<'a> Project<'a> {
         number.parse::<u32>().is_ok()
             && is_in(self.name)
             && !projects.any(|other| other.len() > self.name.len() && is_in(other))
-            && !is_bind(data)
-            && parse_volume_name(data, &claim.service).is_none()
+            && !data.is_bind()
+            && parse_volume_name(data.as_str(), &claim.service).is_none()
     }
 
     fn add_service(&mut self, service: &Service) {
@@ -106,7 +108,7 @@ impl<'a> Project<'a> {
         }
     }
 
-    fn add(&mut self, name: &String, node: NodeId) {
+    fn add(&mut self, name: &DataName, node: NodeId) {
         if let Some(part) =
             self.parts.iter_mut().find(|it| it.node == node && it.group.names.contains(name))
         {
@@ -124,18 +126,27 @@ impl<'a> Project<'a> {
     #[must_use]
     pub fn state(&self, local: Option<NodeId>, to: Option<NodeId>) -> ProjectState {
         let catalog = self.catalog;
-        let group = |part @ Part { node, group, own }: &Part<'_>| ProjectGroup {
-            node_id: node.to_string(),
-            node_name: catalog.node_name(*node),
-            data: own.clone(),
-            roots: group.roots(),
-            read_only: group.names.iter().filter(|it| catalog.is_read_only(it)).cloned().collect(),
-            with_options: group.volumes_with_options().collect(),
-            services: BTreeSet::from_iter(group.services().map(|it| it.spec.name.to_string()))
-                .into_iter()
-                .collect(),
-            obstacle: self.obstacle(part, to).unwrap_or_default(),
-            problem: self.problem(part).unwrap_or_default(),
+        let group = |part @ Part { node, group, own }: &Part<'_>| {
+            let mut details = Details::default();
+            ProjectGroup {
+                node_id: node.to_string(),
+                node_name: catalog.node_name(*node),
+                data: own.clone(),
+                roots: group.roots(),
+                read_only: group
+                    .names
+                    .iter()
+                    .filter(|it| catalog.is_read_only(it))
+                    .cloned()
+                    .collect(),
+                with_options: group.volumes_with_options().collect(),
+                services: BTreeSet::from_iter(group.services().map(|it| it.spec.name.to_string()))
+                    .into_iter()
+                    .collect(),
+                obstacle: details.record(self.obstacle(part, to).unwrap_or_default()),
+                problem: details.record(self.problem(part).unwrap_or_default()),
+                details,
+            }
         };
         let folder = |Folder { node, path, checksum }: &Folder| ProjectFolder {
             node_name: node.map(|it| catalog.node_name(it)).unwrap_or_default(),
@@ -144,12 +155,17 @@ impl<'a> Project<'a> {
             checksum: *checksum,
         };
         let followers = to.map(|it| self.followers(it)).unwrap_or_default();
+        let move_problems = to.map(|it| self.move_problems(it)).unwrap_or_default();
+        let mut details = Details::default();
         ProjectState {
             groups: self.parts.iter().map(group).collect(),
             has_pending_claims: self.has_pending_claims,
             unclaimed: self.unclaimed(),
             followers: followers.iter().map(|it| it.service.spec.name.to_string()).collect(),
-            move_problems: to.map(|it| self.move_problems(it)).unwrap_or_default(),
+            move_problems: move_problems
+                .into_iter()
+                .map(|problem| details.record(problem))
+                .collect(),
             standby: self.standby_state(),
             folders: self.record.folders.iter().map(folder).collect(),
             restoring: self.record.restoring.clone(),
@@ -158,24 +174,26 @@ impl<'a> Project<'a> {
                 .map(|it| it.spec.name.to_string())
                 .collect(),
             is_restored: self.record.history.is_restored,
+            details,
         }
     }
 
     /// Why a part's data cannot be read now.
-    fn problem(&self, Part { node, own, .. }: &Part<'_>) -> Option<String> {
+    fn problem(&self, Part { node, own, .. }: &Part<'_>) -> Option<Problem> {
         let catalog = self.catalog;
         if catalog.is_gone(*node) {
             let (name, host) = (&own[0], catalog.node_name(*node));
-            let remedy = catalog.relocation(name, *node, None);
-            return Some(format!(
-                "{name} is on {host}, which is down or removed: wait for it, or {remedy}"
-            ));
+            let problem =
+                Problem::new(format!("{name} is on {host}, which is down or removed")).about(name);
+            return Some(
+                catalog.relocation(name, *node, None).mention(problem, "wait for it, or "),
+            );
         }
         own.iter().find_map(|name| catalog.problem(name, *node))
     }
 
     /// Why a part can never run on `to`, or without that on any other node.
-    fn obstacle(&self, Part { node, group, .. }: &Part<'_>, to: Option<NodeId>) -> Option<String> {
+    fn obstacle(&self, Part { node, group, .. }: &Part<'_>, to: Option<NodeId>) -> Option<Problem> {
         let catalog = self.catalog;
         let others = catalog.store.nodes().filter(|it| to.map_or(it.id != *node, |to| it.id == to));
         let others = Vec::from_iter(others);
@@ -191,14 +209,19 @@ impl<'a> Project<'a> {
             !others.is_empty()
                 && !others.iter().any(|node| satisfies_constraints(node, &placement.constraints))
         });
-        let tied =
-            tied.map(|(name, _)| format!("the constraints of service {name} keep it on its node"));
-        let parent = || self.parent_folder(group).map(|it| format!("{it} contains other projects"));
+        let tied = tied.map(|(name, _)| {
+            Problem::new(format!("the constraints of service {name} keep it on its node"))
+                .about(name)
+        });
+        let parent = || {
+            self.parent_folder(group)
+                .map(|it| Problem::new(format!("{it} contains other projects")).about(it))
+        };
         tied.or_else(parent).or_else(|| group.check_copyable().err())
     }
 
     /// The path through which this project, as a tool, mounts the folders of others in the group.
-    fn parent_folder<'g>(&self, group: &'g Group<'_>) -> Option<&'g String> {
+    fn parent_folder<'g>(&self, group: &'g Group<'_>) -> Option<&'g DataName> {
         group.names.iter().find(|outer| {
             let mut claims = self.catalog.record(outer).claims.clone();
             claims
@@ -213,7 +236,7 @@ impl<'a> Project<'a> {
     }
 
     /// What a standby of a part copies. The data of the projects below a tool is not the tool's.
-    fn roots(&self, Part { group, own, .. }: &Part<'_>) -> Vec<String> {
+    fn roots(&self, Part { group, own, .. }: &Part<'_>) -> Vec<DataName> {
         if self.parent_folder(group).is_some() { own.clone() } else { group.roots() }
     }
 
@@ -223,7 +246,9 @@ impl<'a> Project<'a> {
             self.services.iter().flat_map(|it| Vec::from_iter(mounted_names(&sample_task(it, 1)))),
         );
         let roots = Vec::from_iter(self.parts.iter().flat_map(|it| &it.group.names));
-        names.retain(|name| may_hold_data(name) && !roots.iter().any(|root| contains(root, name)));
+        names.retain(|name| {
+            may_hold_data(name.as_str()) && !roots.iter().any(|root| root.contains(name))
+        });
         let reason = "no service has claimed it, so each node has its own, or it is on the network";
         names.into_iter().map(|name| LeftOut { name, reason: reason.to_owned() }).collect()
     }
@@ -234,27 +259,30 @@ impl<'a> Project<'a> {
     }
 
     /// Says how to bring back the data that has left the project's home.
-    fn hint(&self) -> Option<String> {
+    fn hint(&self) -> Option<Problem> {
         let (catalog, ProjectRecord { home, folders, .. }) = (self.catalog, &self.record);
         let node = catalog
             .store
             .nodes()
             .find(|it| it.display_name() == *home && catalog.accepts_tasks(it.id))?;
         // A path outside the folder may be on a disk of its node.
-        let is_portable =
-            |name: &String| !is_bind(name) || folders.iter().any(|it| contains(&it.path, name));
+        let is_portable = |name: &DataName| {
+            !name.is_bind() || folders.iter().any(|it| DataName::new(&it.path).contains(name))
+        };
         let away = self.parts.iter().find(|part| {
             catalog.node_name(part.node) != *home
                 && part.own.iter().any(is_portable)
                 && self.obstacle(part, Some(node.id)).is_none()
         })?;
-        Some(format!(
-            "project {} has data on {}, away from its node {home}: '{} move {}' brings it back",
-            self.name,
-            catalog.node_name(away.node),
-            self.command(),
-            argument(home)
-        ))
+        Some(
+            Problem::new(format!(
+                "project {} has data on {}, away from its node {home}",
+                self.name,
+                catalog.node_name(away.node)
+            ))
+            .mention("", format!("{} move {}", self.command(), argument(home)))
+            .advise(" brings it back"),
+        )
     }
 }
 
@@ -270,11 +298,14 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     let mut notices = Vec::new();
     for name in &deployed {
         let project = Project::new(catalog, name, &[]);
+        let standby = project.standby_state();
+        let mut details = Details::default();
         let notice = ProjectNotice {
             name: (*name).to_owned(),
-            problem: project.standby_state().problem,
-            hint: project.hint().unwrap_or_default(),
-            stopped_by_backup: project.backup_problem().unwrap_or_default(),
+            problem: details.record(standby.details.of(&standby.problem)),
+            hint: details.record(project.hint().unwrap_or_default()),
+            stopped_by_backup: details.record(project.backup_problem().unwrap_or_default()),
+            details,
         };
         let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup];
         if texts.iter().any(|text| !text.is_empty()) {
@@ -285,7 +316,9 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
         catalog.projects().iter().filter(|(name, _)| !deployed.contains(name.as_str()))
     {
         if let Some(problem) = interrupted::problem_while_down(name, record) {
-            notices.push(ProjectNotice { name: name.clone(), problem, ..<_>::default() });
+            let mut notice = ProjectNotice { name: name.clone(), ..<_>::default() };
+            notice.problem = notice.details.record(problem);
+            notices.push(notice);
         }
     }
     notices

@@ -1,6 +1,7 @@
 //! Checks the move of a whole project before any of it begins. The leader checks each group again.
 
 use skep_base::id::NodeId;
+use skep_model::problem::Problem;
 use skep_model::service::{Mode, Service};
 use skep_model::standby::{Freshness, Goal};
 use skep_model::task::Task;
@@ -30,12 +31,13 @@ impl<'a> Project<'a> {
         self.services.iter().filter(follows).map(member).collect()
     }
 
-    pub(super) fn move_problems(&self, to: NodeId) -> Vec<String> {
+    pub(super) fn move_problems(&self, to: NodeId) -> Vec<Problem> {
         let mut parts = Vec::from_iter(&self.parts);
         parts.retain(|it| it.node != to && self.obstacle(it, Some(to)).is_none());
         let mut problems = Vec::from_iter(parts.iter().filter_map(|it| {
+            let name = &it.own[0];
             let refusal =
-                || self.check_part(it, to).err().map(|why| format!("{}: {why}", it.own[0]));
+                || Some(self.check_part(it, to).err()?.prefixed(format!("{name}: ")).about(name));
             self.problem(it).or_else(refusal)
         }));
         if problems.is_empty() {
@@ -54,7 +56,7 @@ impl<'a> Project<'a> {
         &self,
         part @ Part { node, group, own }: &Part<'_>,
         to: NodeId,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let catalog = self.catalog;
         // The command is being repeated.
         if catalog.move_of(&own[0]).is_some_and(|it| it.to == to) {
@@ -64,10 +66,8 @@ impl<'a> Project<'a> {
             return check_move(catalog, group, *node, Some(to)).map(drop);
         };
         if standby.copied.freshness == Freshness::Incomplete {
-            return Err(format!(
-                "the first copy to its standby is not complete: see '{} standby ls'",
-                self.command()
-            ));
+            return Err(Problem::new("the first copy to its standby is not complete")
+                .run("see", format!("{} standby ls", self.command())));
         }
         group.check_updates(catalog)?;
         let plan = Plan::of(catalog, standby);

@@ -5,14 +5,14 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{LeftOut, ProjectStandby};
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
 use skep_model::engine::volume::DataStatus;
 use skep_model::label;
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 use skep_model::project_record::StandbyWish;
 use skep_model::standby::{PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
-use skep_model::volume::argument;
 
 use super::{Part, Project};
 use crate::data::standby::request::is_left_out;
@@ -27,7 +27,7 @@ impl<'a> Project<'a> {
                 && standby
                     .named_data()
                     .iter()
-                    .any(|name| roots.iter().any(|root| contains(name, root)))
+                    .any(|name| roots.iter().any(|root| name.contains(root)))
         };
         self.catalog.standbys().iter().filter(keeps).collect()
     }
@@ -48,32 +48,35 @@ impl<'a> Project<'a> {
         wish?.node.filter(|it| *it != holder && self.catalog.store.node(*it).is_some())
     }
 
-    fn standby_obstacle(&self, part: &Part<'_>, wish: Option<&StandbyWish>) -> Option<String> {
+    fn standby_obstacle(&self, part: &Part<'_>, wish: Option<&StandbyWish>) -> Option<Problem> {
         let existing = || self.standbys_on(part.node).first().map(|it| it.node);
         self.obstacle(part, self.wanted_node(wish, part.node).or_else(existing))
     }
 
-    fn is_excluded(&self, wish: Option<&StandbyWish>, name: &String) -> bool {
+    fn is_excluded(&self, wish: Option<&StandbyWish>, name: &DataName) -> bool {
         let labels = self.services.iter().map(|service| &service.spec.labels);
         let mut in_file = labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels));
         wish.is_some_and(|it| it.excluded.contains(name))
-            || in_file.any(|excluded| excluded == name)
+            || in_file.any(|excluded| excluded == *name)
     }
 
     pub(super) fn standby_state(&self) -> ProjectStandby {
         let (wish, command) = (self.record.standby.as_ref(), self.command());
         let mut state = ProjectStandby { is_wanted: wish.is_some(), ..ProjectStandby::default() };
         let (mut ids, mut missing) = (BTreeSet::new(), Vec::new());
+        let mut problem = Problem::default();
         for part in &self.parts {
             let standbys = self.standbys_of(part);
             ids.extend(standbys.iter().map(|it| it.id.to_string()));
             let mut shared = standbys.iter().filter(|it| !it.wanted.is_empty());
             if let Some(obstacle) = shared.find_map(|it| self.obstacle(part, Some(it.node))) {
-                state.problem = format!(
-                    "{} blocks the promotion of its standby, because {obstacle}: run '{command} \
-                     standby rm' and '{command} standby add'",
-                    part.own[0]
-                );
+                let name = &part.own[0];
+                problem = obstacle
+                    .prefixed(format!("{name} blocks the promotion of its standby, because "))
+                    .about(name)
+                    .next_remedy(": ")
+                    .mention("run", format!("{command} standby rm"))
+                    .mention(" and", format!("{command} standby add"));
             }
             for name in self.roots(part) {
                 let reason = match self.standby_obstacle(part, wish) {
@@ -86,10 +89,9 @@ impl<'a> Project<'a> {
                         missing.push(name);
                         continue;
                     }
-                    None => {
-                        "it is excluded, or large and read-only; --include copies it".to_owned()
-                    }
+                    None => "it is excluded, or large and read-only; --include copies it".into(),
                 };
+                let reason = state.details.record(reason);
                 state.left_out.push(LeftOut { name, reason });
             }
         }
@@ -97,25 +99,33 @@ impl<'a> Project<'a> {
             .record
             .pending_standbys
             .iter()
-            .find(|name| !state.covered.iter().any(|it| contains(it, name)));
-        let end = if wish.is_some() {
-            format!(", or end the protection with '{command} standby rm'")
-        } else {
-            String::new()
-        };
+            .find(|name| !state.covered.iter().any(|it| it.contains(name)));
         if let Some(name) = pending {
-            state.problem = format!(
-                "the file asks for a standby of {name}, which was never created: deploy it again, \
-                 or run 'skep volume standby add {}'",
-                argument(name)
+            problem = Problem::new(format!(
+                "the file asks for a standby of {name}, which was never created"
+            ))
+            .about(name)
+            .mention(
+                "deploy it again, or run",
+                format!("skep volume standby add {}", name.argument()),
             );
         } else if !missing.is_empty() && (wish.is_some() || !ids.is_empty()) {
-            state.problem = format!(
-                "no standby copies {}: run '{command} standby add', with --exclude for data that needs none{end}",
-                missing.join(", ")
-            );
+            problem = self.explain_missing(&missing);
         }
+        state.problem = state.details.record(problem);
         ProjectStandby { ids: ids.into_iter().collect(), ..state }
+    }
+
+    fn explain_missing(&self, missing: &[DataName]) -> Problem {
+        let command = self.command();
+        let problem = Problem::new(format!("no standby copies {}", DataName::join(missing, ", ")))
+            .about_all(missing)
+            .mention("run", format!("{command} standby add"))
+            .advise(", with --exclude for data that needs none");
+        if self.record.standby.is_none() {
+            return problem;
+        }
+        problem.mention(", or end the protection with", format!("{command} standby rm"))
     }
 
     /// The project's wish after `compose standby add` with these flags, or after a deploy without any.
@@ -127,21 +137,25 @@ impl<'a> Project<'a> {
         &self,
         flags: &StandbyRequest,
         node: Option<NodeId>,
-        measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
-    ) -> Result<StandbyWish, String> {
+        measure: &dyn Fn(NodeId, &DataName) -> Option<DataStatus>,
+    ) -> Result<StandbyWish, Problem> {
         if self.services.is_empty() && self.parts.is_empty() {
-            return Err("the project is not deployed: run 'skep compose up -d' first".to_owned());
+            return Err(Problem::new("the project is not deployed")
+                .mention("run", "skep compose up -d")
+                .advise(" first"));
         }
         if self.catalog.store.nodes().count() < 2 {
-            return Err("the swarm has no other node: join one".to_owned());
+            return Err("the swarm has no other node: join one".into());
         }
         let roots = Vec::from_iter(self.parts.iter().flat_map(|it| it.group.roots()));
         if let Some(other) =
             flags.exclude.iter().chain(&flags.include).find(|it| !roots.contains(it))
         {
-            return Err(format!(
+            return Err(Problem::new(format!(
                 "{other:?} is not a separate mount of the project: name one of {roots:?}"
-            ));
+            ))
+            .about(other)
+            .about_all(&roots));
         }
         let first = self.parts.iter().find_map(|it| self.standbys_of(it).pop());
         let new = Settings { start_alone_after: Some(PROJECT_START_ALONE_AFTER), ..<_>::default() };
@@ -216,10 +230,10 @@ impl<'a> Project<'a> {
         flags: StandbyRequest,
         standby: Option<&Standby>,
         node: Option<NodeId>,
-        [kept, new]: [Vec<String>; 2],
+        [kept, new]: [Vec<DataName>; 2],
     ) -> Option<StandbyRequest> {
         let with = [&kept[..], &new].concat();
-        let is_excluded = |name: &&String| {
+        let is_excluded = |name: &&DataName| {
             flags.exclude.contains(name)
                 || (new.contains(name)
                     && !flags.include.contains(name)

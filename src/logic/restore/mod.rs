@@ -41,11 +41,13 @@ use skep_base::id::{NodeId, ResourceId};
 use skep_base::time::{Span, Wall};
 use skep_model::address::stored_address;
 use skep_model::cluster::{Cluster, Fence};
+use skep_model::data_name::DataName;
 use skep_model::engine::restore::{HeldService, MissingNode, RestoreStatus};
 use skep_model::entry::{Change, Entry};
 use skep_model::network::Network;
 use skep_model::node::{Availability, Node, NodeDescription, Role};
 use skep_model::object::{Meta, Object};
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::ManagerAddress;
 use skep_model::resource::Resource;
 use skep_model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
@@ -92,7 +94,7 @@ pub struct LocalState {
     /// The IDs of the copies that moves have brought to the node, by volume or bind source. They
     /// include those that the request of a lost leader may still publish.
     #[serde(with = "Advisory::<13>")]
-    pub moved_copies: BTreeMap<String, u64>,
+    pub moved_copies: BTreeMap<DataName, u64>,
 }
 
 /// A node that asks for a session, and may be ahead of the store.
@@ -203,7 +205,7 @@ fn fail_move(store: &Store, resource: &Resource) -> Option<Vec<Object>> {
         volume_object(store, name, &record, None)
     });
     let mut objects: Vec<_> = volumes.collect();
-    let error = "the swarm was restored from a backup".to_owned();
+    let error = Problem::new("the swarm was restored from a backup");
     let payload = VolumeMove { phase: Phase::Failed, error, ..old }.encode().ok()?;
     objects.push(Object::Resource(Box::new(Resource { payload, ..resource.clone() })));
     Some(objects)
@@ -218,12 +220,13 @@ fn resource_object(id: ResourceId, kind: &str, name: &str, payload: Vec<u8>) -> 
 /// The volume's resource, with `record` as its payload. It must exist, unless there is a `new_id`.
 fn volume_object(
     store: &Store,
-    name: &str,
+    name: &DataName,
     record: &VolumeRecord,
     new_id: Option<ResourceId>,
 ) -> Option<Object> {
-    let id = store.resource_named(volume::RESOURCE_KIND, name).map(|it| it.id).or(new_id)?;
-    Some(resource_object(id, volume::RESOURCE_KIND, name, record.encode().ok()?))
+    let id =
+        store.resource_named(volume::RESOURCE_KIND, name.as_str()).map(|it| it.id).or(new_id)?;
+    Some(resource_object(id, volume::RESOURCE_KIND, name.as_str(), record.encode().ok()?))
 }
 
 /// Writes the objects as the store's next entry.
@@ -298,22 +301,22 @@ pub(crate) fn authorized_spec<'a>(store: &'a Store, task: &'a Task) -> Option<&'
 }
 
 /// Why the service cannot use the data that it has claimed, with the remedies.
-fn data_problems(store: &Store, service: &Service) -> BTreeSet<String> {
+fn data_problems(store: &Store, service: &Service) -> BTreeSet<Problem> {
     let tasks = store.tasks_of_service(service.id).filter(|task| task.is_active());
     let mounted = tasks.flat_map(|task| local_data(&service.spec, task)).map(|data| data.name);
-    let problem = |name: String| {
+    let problem = |name: DataName| {
         let record = store.volume(&name);
         let claim = record.claim_of(service.spec.name.as_str()).or(record.claims.first())?;
         match store.node(claim.node) {
             Some(node) => {
                 copy_problem(&name, &record, node, store.nodes().map(AsRef::as_ref), false)
             }
-            None => Some(format!(
-                "{} is on {}, which was removed: {}",
-                volume::describe(&name),
-                claim.node_name,
-                Catalog::new(store, None).relocation(&name, claim.node, None)
-            )),
+            None => {
+                let cause =
+                    format!("{} is on {}, which was removed", name.describe(), claim.node_name);
+                let relocation = Catalog::new(store, None).relocation(&name, claim.node, None);
+                Some(relocation.prescribe(Problem::new(cause).about(&name), ""))
+            }
         }
     };
     // The lost definition of a held service may mount other data than the stored one.
@@ -324,13 +327,15 @@ fn data_problems(store: &Store, service: &Service) -> BTreeSet<String> {
 }
 
 /// What the user should resolve before ending the hold of a service.
-fn warnings(store: &Store, service: &Service) -> BTreeSet<String> {
+fn warnings(store: &Store, service: &Service) -> BTreeSet<Problem> {
     let mut warnings = data_problems(store, service);
     let active = store.tasks_of_service(service.id).filter(|it| it.is_active());
     let nodes = active.filter_map(|task| store.node(task.node?));
     for node in nodes.filter(|it| it.spec.availability == Availability::Drain) {
         let name = node.display_name();
-        warnings.insert(format!("it runs on {name}, which is drained: activate that node first"));
+        warnings.insert(Problem::new(format!(
+            "it runs on {name}, which is drained: activate that node first"
+        )));
     }
     warnings
 }
@@ -355,17 +360,25 @@ pub fn status(store: &Store) -> Option<RestoreStatus> {
             volumes: claimed.map(|(name, _)| name).collect(),
         }
     });
-    let held = store.services().filter_map(|service| {
-        let mut reason = hold_reason(service)?.to_string();
-        reason.extend(warnings(store, service).iter().map(|it| format!("; {it}")));
-        Some(HeldService { name: service.spec.name.to_string(), reason })
-    });
-    let others = store.services().filter(|service| hold_reason(service).is_none());
-    let waiting = others.flat_map(|service| {
-        data_problems(store, service)
-            .into_iter()
-            .map(|problem| format!("{}: {problem}", service.spec.name))
-    });
-    let (missing, held, waiting) = (missing.collect(), held.collect(), waiting.collect());
-    Some(RestoreStatus { settled: record.settled, missing, held, waiting, stopped: record.stopped })
+    let mut status = RestoreStatus {
+        settled: record.settled,
+        missing: missing.collect(),
+        stopped: record.stopped,
+        ..RestoreStatus::default()
+    };
+    for service in store.services() {
+        let name = &service.spec.name;
+        if let Some(hold) = hold_reason(service) {
+            let reasons =
+                [Problem::new(hold.to_string())].into_iter().chain(warnings(store, service));
+            let reason = status.details.record(Problem::join(reasons, "; "));
+            status.held.push(HeldService { name: name.to_string(), reason });
+            continue;
+        }
+        for problem in data_problems(store, service) {
+            let problem = problem.prefixed(format!("{name}: ")).about(name);
+            status.waiting.push(status.details.record(problem));
+        }
+    }
+    Some(status)
 }

@@ -10,9 +10,11 @@ use skep_base::id::{NodeId, ResourceId};
 use skep_base::time::Wall;
 use skep_model::address::host_of;
 use skep_model::cluster::Cluster;
+use skep_model::data_name::DataName;
 use skep_model::engine::restore::{LostNode, Promotion, StrandedData, TakeoverPlan};
 use skep_model::node::{Node, NodeSpec, Role};
 use skep_model::object::{Meta, Object};
+use skep_model::problem::Problem;
 use skep_model::service::Service;
 use skep_model::standby::{Freshness, Phase, RESOURCE_KIND, Standby};
 use skep_model::status::Hold;
@@ -41,16 +43,17 @@ pub enum Presence {
 ///
 /// # Errors
 /// Why the backup cannot be used.
-pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Result<(), String> {
+pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Result<(), Problem> {
     let (id, cluster) = (survivor.id, store.cluster().ok_or("it holds no cluster")?);
     let level = cluster.feature_level;
     if level > FEATURE_LEVEL {
-        return Err("a newer release of skep wrote it; upgrade skep on this host".to_owned());
+        return Err("a newer release of skep wrote it; upgrade skep on this host".into());
     }
     if removed_nodes(store).contains(&id) {
-        return Err(
-            "this node was removed from its swarm; run 'skep leave --force' first".to_owned()
-        );
+        return Err(Problem::new("this node was removed from its swarm")
+            .separated_by("; ")
+            .mention("run", "skep leave --force")
+            .advise(" first"));
     }
     let cluster =
         Cluster { epoch: cluster.epoch.max(survivor.fence.epoch), ..Cluster::clone(cluster) };
@@ -143,7 +146,7 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
             chosen.push(candidate);
         }
     }
-    let stranded = |(name, record): (String, VolumeRecord)| {
+    let stranded = |(name, record): (DataName, VolumeRecord)| {
         // A claim stays after its service has stopped mounting the data.
         let is_needed = |claim: &&Claim| {
             let group = Group::on_node(&catalog, std::slice::from_ref(&name), claim.node);

@@ -6,6 +6,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
+use skep_model::problem::Problem;
 use skep_model::standby::{DESTINATION_LEVEL, Freshness};
 
 use super::Context;
@@ -21,7 +22,7 @@ pub(super) struct Destination {
     /// The last check has passed, and no round has changed the copy since.
     has_passed: bool,
     /// Why the last check has failed.
-    problem: Option<String>,
+    problem: Option<Problem>,
     checked_at: Time,
 }
 
@@ -31,7 +32,7 @@ pub(super) fn is_supported(node: NodeId, cx: &Context<'_>) -> bool {
 }
 
 impl Destination {
-    pub(super) fn problem(&self) -> Option<&String> {
+    pub(super) fn problem(&self) -> Option<&Problem> {
         self.problem.as_ref()
     }
 
@@ -41,7 +42,7 @@ impl Destination {
     }
 
     /// Records the node's response.
-    pub(super) fn set_result(&mut self, now: Time, problem: Option<String>) {
+    pub(super) fn set_result(&mut self, now: Time, problem: Option<Problem>) {
         *self = Self { has_passed: problem.is_none(), problem, checked_at: now };
     }
 

@@ -1,6 +1,7 @@
 //! Decides whether the holder of a standby's data has failed, and for how long.
 
 use skep_base::time::{Span, Time};
+use skep_model::problem::Problem;
 
 use super::Context;
 
@@ -20,7 +21,7 @@ pub(super) struct Health {
 struct DiskError {
     since: Time,
     confirmed_at: Time,
-    error: String,
+    error: Problem,
 }
 
 impl Health {
@@ -29,12 +30,12 @@ impl Health {
     }
 
     /// Records the holder's response to a check of its disk.
-    pub(super) fn set_disk_error(&mut self, now: Time, error: Option<String>) {
+    pub(super) fn set_disk_error(&mut self, now: Time, error: Option<Problem>) {
         let since = self.disk.as_ref().map_or(now, |it| it.since);
         self.disk = error.map(|error| DiskError { since, confirmed_at: now, error });
     }
 
-    pub(super) fn disk_error(&self) -> Option<String> {
+    pub(super) fn disk_error(&self) -> Option<Problem> {
         self.disk.as_ref().map(|it| it.error.clone())
     }
 

@@ -2,6 +2,8 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::Span;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, NodeAction, NodeRequest, Round, StandbyCommand, Summary};
 
 use crate::command::CommandError;
@@ -35,8 +37,8 @@ pub(crate) enum Output {
 pub struct Operation {
     pub id: u64,
     pub step: u64,
-    pub name: String,
-    pub data: Vec<String>,
+    pub name: DataName,
+    pub data: Vec<DataName>,
     pub holder: NodeId,
     pub standby: NodeId,
     pub action: Action,
@@ -86,8 +88,8 @@ pub struct Status {
     pub stop_after: Option<Span>,
     pub kill_after: Option<Span>,
     /// What keeps the copy from being current or usable.
-    pub problem: String,
+    pub problem: Problem,
     pub problem_kind: FailureKind,
     /// Why the standby's node could not put the copy in its place. It is part of the problem.
-    pub destination_problem: String,
+    pub destination_problem: Problem,
 }

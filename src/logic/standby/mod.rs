@@ -38,6 +38,7 @@ mod tracker;
 
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Time};
+use skep_model::data_name::DataName;
 
 use self::io::{Input, Output, Status};
 use self::tracker::Tracker;
@@ -131,9 +132,10 @@ impl Coordinator {
             match tracker.last_round_result(node) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
-                Err(error) => {
-                    errors.push(format!("{}: {error}", tracker.record.copied.data.join(", ")))
-                }
+                Err(error) => errors.push(format!(
+                    "{}: {error}",
+                    DataName::join(&tracker.record.copied.data, ", ")
+                )),
             }
         }
         if errors.is_empty() { Ok(true) } else { Err(errors.join("; ")) }

@@ -7,6 +7,7 @@
 use skep_base::collections::BTreeMap;
 use skep_base::time::{Span, Time};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::service::Labels;
 use skep_model::standby::{
@@ -50,7 +51,7 @@ pub(super) struct Rounds {
     /// The standby has reported that its copy has lost files, and no round has ended since.
     is_lost: bool,
     failures: u32,
-    error: Option<String>,
+    error: Option<Problem>,
     /// Why the last round has failed, if only the user can resolve that.
     pub(super) conflict: Option<FailureKind>,
     /// The start and the plan of the running round.
@@ -65,7 +66,7 @@ struct Fetch {
     /// When to fetch the image again.
     due: Time,
     /// Why the standby lacks the image.
-    problem: Option<String>,
+    problem: Option<Problem>,
 }
 
 impl Rounds {
@@ -145,12 +146,12 @@ impl Rounds {
         &mut self,
         now: Time,
         record: &Standby,
-        result: Result<Summary, String>,
+        result: Result<Summary, Problem>,
         kind: FailureKind,
     ) {
         let Some((start, copied)) = self.running.take() else { return };
         self.conflict = kind.needs_choice().then_some(kind);
-        self.at_shutdown.end(result.clone().err());
+        self.at_shutdown.end(result.as_ref().err().map(Problem::to_string));
         match result {
             Ok(summary) => {
                 self.is_distrusted = false;
@@ -184,7 +185,7 @@ impl Rounds {
     }
 
     /// A failed slice is not repeated. The next round says whether the comparison goes on.
-    pub(super) fn end_slice(&mut self, now: Time, result: &Result<Summary, String>) {
+    pub(super) fn end_slice(&mut self, now: Time, result: &Result<Summary, Problem>) {
         if let Err(error) = result {
             log::debug!("cannot compare the files of a standby: {error}");
         }
@@ -202,30 +203,39 @@ impl Rounds {
         has_copied
     }
 
-    pub(super) fn end_fetch(&mut self, now: Time, image: String, result: &Result<Summary, String>) {
+    pub(super) fn end_fetch(
+        &mut self,
+        now: Time,
+        image: String,
+        result: &Result<Summary, Problem>,
+    ) {
         let had_problem = self.fetched.get(&image).is_some_and(|last| last.problem.is_some());
         let fetch = match result {
             Ok(summary) if summary.has_more_work => Fetch {
                 due: now,
-                problem: Some(format!("the standby is still fetching image {image}")),
+                problem: Some(Problem::new(format!("the standby is still fetching image {image}"))),
             },
             Ok(_) => Fetch { due: now + FETCH_INTERVAL, problem: None },
             Err(error) => Fetch {
                 // A first failure may come from a restart of the node, so the next round tries again.
                 due: if had_problem { now + FETCH_INTERVAL } else { now },
-                problem: Some(format!("cannot provide the standby with image {image}: {error}")),
+                problem: Some(
+                    error
+                        .clone()
+                        .prefixed(format!("cannot provide the standby with image {image}: ")),
+                ),
             },
         };
         self.fetched.insert(image, fetch);
     }
 
     /// Why rounds keep failing.
-    pub(super) fn error(&self) -> Option<String> {
+    pub(super) fn error(&self) -> Option<Problem> {
         let is_lasting = self.failures > FAILURES_TOLERATED || self.conflict.is_some();
         self.error.clone().filter(|_| is_lasting || self.is_lost)
     }
 
-    pub(super) fn image_error(&self) -> Option<String> {
+    pub(super) fn image_error(&self) -> Option<Problem> {
         self.fetched.values().find_map(|fetch| fetch.problem.clone())
     }
 

@@ -2,6 +2,7 @@
 
 use skep_base::collections::BTreeSet;
 use skep_model::payload::PayloadKind;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};
 use skep_model::security::registry_auth;
 use skep_model::service::ContainerSpec;
@@ -34,14 +35,18 @@ impl Store {
     ///
     /// # Errors
     /// With swarmkit's text for those that are missing.
-    pub(crate) fn check_files(&self, container: &ContainerSpec) -> Result<(), String> {
+    pub(crate) fn check_files(&self, container: &ContainerSpec) -> Result<(), Problem> {
         for kind in [PayloadKind::Secret, PayloadKind::Config] {
             let files = container.files().filter(|file| file.kind == kind);
             let missing = files.filter(|file| self.name_of(&file.key) != Some(file.name));
             let names = Vec::from_iter(missing.map(|file| file.name).collect::<BTreeSet<_>>());
             if !names.is_empty() {
                 let plural = if names.len() > 1 { "s" } else { "" };
-                return Err(format!("{kind}{plural} not found: {}", names.join(", ")));
+                return Err(Problem::new(format!(
+                    "{kind}{plural} not found: {}",
+                    names.join(", ")
+                ))
+                .about_all(names));
             }
         }
         let contents = container.files().filter_map(|file| self.content(&file.key));
@@ -50,7 +55,8 @@ impl Store {
             return Err(format!(
                 "the secrets and configs of one task have {bytes} bytes, and the limit is \
                  {TASK_FILES_BYTES_MAX}; put large files into the image or a volume"
-            ));
+            )
+            .into());
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ use skep_base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
 use skep_model::cluster::Cluster;
+use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::network::Network;
 use skep_model::node::Node;
@@ -279,15 +280,17 @@ impl Store {
 
     /// Where the data of a named volume is. The record is empty if no service has claimed it.
     #[must_use]
-    pub fn volume(&self, name: &str) -> VolumeRecord {
-        let resource = self.resource_named(volume::RESOURCE_KIND, name);
+    pub fn volume(&self, name: &DataName) -> VolumeRecord {
+        let resource = self.resource_named(volume::RESOURCE_KIND, name.as_str());
         resource.and_then(|it| VolumeRecord::decode(&it.payload).ok()).unwrap_or_default()
     }
 
     /// All claimed volumes with their names.
-    pub fn volumes(&self) -> impl Iterator<Item = (String, VolumeRecord)> {
+    pub fn volumes(&self) -> impl Iterator<Item = (DataName, VolumeRecord)> {
         let resources = self.resources().filter(|it| it.kind == volume::RESOURCE_KIND);
-        resources.filter_map(|it| Some((it.name.clone(), VolumeRecord::decode(&it.payload).ok()?)))
+        resources.filter_map(|it| {
+            Some((DataName::new(&it.name), VolumeRecord::decode(&it.payload).ok()?))
+        })
     }
 
     /// All volume moves, oldest first.

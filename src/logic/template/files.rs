@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use skep_model::payload::PayloadKind;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Contents, FileUse, TASK_FILES_BYTES_MAX, TaskFile};
 use skep_model::service::ContainerSpec;
 
@@ -22,25 +23,30 @@ pub(crate) fn task_files(
     container: &ContainerSpec,
     context: &Context<'_>,
     contents: &Contents,
-) -> Result<Vec<TaskFile>, String> {
+) -> Result<Vec<TaskFile>, Problem> {
     let (mut files, mut bytes) = (Vec::new(), 0);
     for file in container.files() {
         let FileUse { kind, name, uid, gid, mode, .. } = file;
-        let content = contents.get(&file.key).ok_or_else(|| format!("{kind} not found: {name}"))?;
+        let content = contents
+            .get(&file.key)
+            .ok_or_else(|| Problem::new(format!("{kind} not found: {name}")).about(name))?;
         let data = if content.templating {
             let scope = Scope { container, context, contents };
             let expanded = scope.expand(&content.data, kind == PayloadKind::Secret);
             expanded
-                .map_err(|reason| format!("failed to expand templated {kind} {name}: {reason}"))?
+                .map_err(|reason| {
+                    Problem::new(format!("failed to expand templated {kind} {name}: {reason}"))
+                        .about(name)
+                })?
                 .into()
         } else {
             Arc::clone(&content.data)
         };
         bytes += data.len();
         if bytes > TASK_FILES_BYTES_MAX {
-            return Err(format!(
+            return Err(Problem::new(format!(
                 "the task's secrets and configs expand to more than {TASK_FILES_BYTES_MAX} bytes"
-            ));
+            )));
         }
         files.push(TaskFile { path: file.path(), uid, gid, mode, data });
     }
@@ -115,7 +121,8 @@ fn describe(error: &TemplateError) -> (String, bool) {
         TemplateError::Empty => "empty action",
         TemplateError::Field(_) => "unknown field",
         TemplateError::Function(_) | TemplateError::Operand(_) => {
-            "unsupported action; use a field, index, secret \"TARGET\", config \"TARGET\" or env \"NAME\""
+            "unsupported action; use a field, index, secret \"TARGET\", config \"TARGET\" or env \
+             \"NAME\""
         }
     };
     (problem.to_owned(), true)

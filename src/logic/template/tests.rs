@@ -267,7 +267,8 @@ fn expanded_file(template: &[u8], is_secret: bool) -> Result<Vec<u8>, String> {
     let stored: Contents = container.files().map(|file| file.key).zip(contents).collect();
     let (task, description) = (task(), description());
     let context = Context { task: &task, node: NODE, description: &description };
-    let files = super::task_files(&container, &context, &stored)?;
+    let files =
+        super::task_files(&container, &context, &stored).map_err(|error| error.to_string())?;
     assert_eq!(*files[0].data, *b"\xff{{raw}}", "only templates are expanded");
     assert!(!format!("{files:?} {stored:?}").contains("255"), "Debug omits the data");
     Ok(files[1].data.to_vec())

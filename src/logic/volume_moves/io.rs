@@ -1,6 +1,8 @@
 //! The inputs and outputs of the [`Coordinator`](super::Coordinator).
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
 use skep_model::volume_move::Phase;
 
@@ -62,14 +64,14 @@ pub enum Action {
     ///
     /// A final copy is verified, and refused while a container uses the volume. From its start
     /// until [`Self::Abort`], the source refuses the tasks with this volume that it already knew.
-    Copy { volume: String, is_final: bool },
+    Copy { volume: DataName, is_final: bool },
     /// Atomically turns the staging copy into the volume. Refused without a final copy.
-    Publish { volume: String },
+    Publish { volume: DataName },
     /// Removes the volume from the source. Refused if a container has used it since the final copy.
-    RemoveSource { volume: String },
+    RemoveSource { volume: DataName },
     /// Lifts the fence on the source, or removes the staging copy on the target. The node refuses
     /// further copies of this move.
-    Abort { volume: String, node: NodeId },
+    Abort { volume: DataName, node: NodeId },
 }
 
 /// Why an operation failed.
@@ -78,9 +80,9 @@ pub enum Failure {
     /// The connection to the node was lost.
     Disconnected(NodeId),
     /// The node is unreachable or busy.
-    Unavailable(NodeId, String),
+    Unavailable(NodeId, Problem),
     /// The node would refuse the operation again.
-    Refused(NodeId, FailureKind, String),
+    Refused(NodeId, FailureKind, Problem),
     /// The operation was cancelled, or could not start.
     Interrupted,
 }
@@ -91,5 +93,5 @@ pub struct Progress {
     pub done: u64,
     pub total: u64,
     /// Why nothing is being transferred, if that is known.
-    pub waiting: String,
+    pub waiting: Problem,
 }

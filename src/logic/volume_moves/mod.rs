@@ -26,7 +26,9 @@ use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;
+use skep_model::data_name::DataName;
 use skep_model::node::{Node, NodeState};
+use skep_model::problem::Problem;
 use skep_model::service::{Mode, RestartCondition, Service};
 use skep_model::task::{Task, TaskState};
 use skep_model::verdict::Verdict;
@@ -45,13 +47,13 @@ pub(crate) enum Step {
     /// Does the work of the phase, then advances the move.
     Work,
     /// Waits without a time limit, for this reason.
-    Wait(String),
+    Wait(Problem),
     /// Waits for this reason, and aborts the phase after this time.
-    WaitUpTo(String, Span),
+    WaitUpTo(Problem, Span),
     /// Waits for this reason, and aborts the phase after its `retry_limit`.
-    Retry(String),
+    Retry(Problem),
     /// Aborts the phase for this reason.
-    Abort(String),
+    Abort(Problem),
 }
 
 /// How long a phase may fail without progress before it is aborted.
@@ -75,11 +77,11 @@ pub(crate) fn next_step(view: &View, current: &VolumeMove) -> Step {
         _ => vec![target],
     };
     if let Some((_, name)) = required.iter().find(|(node, _)| node.is_none()) {
-        return Step::Abort(format!("{name} was removed from the swarm"));
+        return Step::Abort(Problem::new(format!("{name} was removed from the swarm")));
     }
     let is_absent = |node: Option<&(_, NodeState)>| node.is_some_and(|it| it.1 != NodeState::Ready);
     if let Some((_, name)) = required.iter().find(|(node, _)| is_absent(*node)) {
-        let reason = format!("{name} is not connected");
+        let reason = Problem::new(format!("{name} is not connected"));
         let has_source = source.0.is_some_and(|(node, state)| {
             *state == NodeState::Ready && !lacks_volumes(node, current)
         });
@@ -89,18 +91,22 @@ pub(crate) fn next_step(view: &View, current: &VolumeMove) -> Step {
     }
     match current.phase {
         Phase::Copying if view.volume_moves.iter().any(|other| precedes(other, current)) => {
-            Step::Wait(format!("an earlier move from {} is in progress", current.from_name))
+            Step::Wait(Problem::new(format!(
+                "an earlier move from {} is in progress",
+                current.from_name
+            )))
         }
         Phase::Stopping => {
             let grace = |task: &Task| task.spec.container.stop_grace.unwrap_or(Span::ZERO);
             let blockers = view.tasks.iter().filter(|task| blocks_final_copy(current, task));
             blockers.max_by_key(|task| grace(task)).map_or(Step::Work, |task| {
-                let reason = format!("service {} is stopping", task.service_name);
+                let reason = Problem::new(format!("service {} is stopping", task.service_name))
+                    .about(&task.service_name);
                 Step::WaitUpTo(reason, grace(task) + STOP_MARGIN)
             })
         }
         Phase::Published if target.0.is_some_and(|it| !reports_copies(view, &it.0, current)) => {
-            Step::Retry(format!("{} does not report the volume", current.to_name))
+            Step::Retry(Problem::new(format!("{} does not report the volume", current.to_name)))
         }
         _ => Step::Work,
     }
@@ -125,7 +131,7 @@ pub struct Successors {
     /// A service whose task does not exist or does not run on the target yet.
     pub starting: Option<String>,
     /// The error of a task that was rejected or has failed on the target.
-    pub error: Option<String>,
+    pub error: Option<Problem>,
 }
 
 /// Empty until the move is published.
@@ -162,8 +168,8 @@ pub fn successors(view: &View, current: &VolumeMove) -> Successors {
         let runs = is_on_target(task) && task.status.verdict(false).is_up();
         let is_expected = is_on_target(task) || task.node.is_none() || follows(task);
         if task.status.verdict(false) == Verdict::Failed && is_on_target(task) && is_recent(task) {
-            let (host, err) = (&current.to_name, &task.status.err);
-            found.error = Some(format!("service {service} has failed on {host}: {err}"));
+            let context = format!("service {service} has failed on {}: ", current.to_name);
+            found.error = Some(task.status.error().prefixed(context).about(service));
         } else if (is_expected && task.may_start(state) && !runs) || lacks_successor(task) {
             found.starting = Some(service.to_string());
         }
@@ -180,7 +186,7 @@ fn precedes(other: &VolumeMove, current: &VolumeMove) -> bool {
 /// Whether the target's report has the published copies. An earlier report may list the files or
 /// the empty volume that they have replaced.
 fn reports_copies(view: &View, target: &Node, current: &VolumeMove) -> bool {
-    let is_other_copy = |name: &String| {
+    let is_other_copy = |name: &DataName| {
         let claimed = view.volumes.get(name).and_then(|record| record.copies.get(&target.id));
         let both = claimed.zip(target.volume(name));
         both.is_some_and(|(claimed, found)| claimed.check(Some(found.stamp), &[]).is_err())

@@ -6,6 +6,8 @@
 //! later.
 
 use skep_base::time::{Span, Time};
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::io::{Action, Failure, Operation, Output, Progress, Ticket};
@@ -49,7 +51,7 @@ struct Job {
 
 #[derive(Debug)]
 struct JobError {
-    reason: String,
+    reason: Problem,
     is_retryable: bool,
 }
 
@@ -87,7 +89,10 @@ impl PhaseState {
                 let waited = now.since(*self.waiting_since.get_or_insert(now));
                 if waited >= limit {
                     let seconds = waited.as_std().as_secs();
-                    self.abort(format!("timed out after {seconds} s while {reason}"), out);
+                    self.abort(
+                        reason.clone().prefixed(format!("timed out after {seconds} s while ")),
+                        out,
+                    );
                 }
                 (self.progress.waiting, self.failing_since) = (reason, None);
             }
@@ -104,7 +109,7 @@ impl PhaseState {
                 actions.push(Action::Prefetch { image: image.to_owned() });
             }
         }
-        let mut for_each_volume = |action: &dyn Fn(String) -> Action| {
+        let mut for_each_volume = |action: &dyn Fn(DataName) -> Action| {
             actions.extend(record.volumes.iter().cloned().map(action));
         };
         match record.phase {
@@ -132,7 +137,7 @@ impl PhaseState {
             self.failing_since = None;
         }
         self.done_max = self.done_max.max(done);
-        self.progress = Progress { done, total, waiting: String::new() };
+        self.progress = Progress { done, total, waiting: Problem::default() };
     }
 
     /// Ignores the result of an earlier phase's operation.
@@ -151,7 +156,8 @@ impl PhaseState {
             (Action::Copy { .. }, Ok(())) => job.copied_bytes = self.progress.total,
             (_, Ok(())) => {}
             (Action::Prefetch { image }, Err(Failure::Refused(_, _, error))) => {
-                let reason = format!("{} cannot fetch image {image}: {error}", self.record.to_name);
+                let reason =
+                    error.prefixed(format!("{} cannot fetch image {image}: ", self.record.to_name));
                 job.last_error = Some(JobError { reason, is_retryable: false });
                 job.actions = vec![Action::Probe];
             }
@@ -181,7 +187,7 @@ impl PhaseState {
         if let Some(action) = self.job.actions.first().cloned() {
             if let Action::Prefetch { image } = &action {
                 self.progress.waiting =
-                    format!("{} is fetching image {image}", self.record.to_name);
+                    Problem::new(format!("{} is fetching image {image}", self.record.to_name));
             }
             return out.push(Output::Start(Operation { id, from, to, action }));
         }
@@ -194,14 +200,14 @@ impl PhaseState {
     }
 
     /// Aborts the phase if it has been failing for too long.
-    fn record_failure(&mut self, now: Time, reason: String, out: &mut Vec<Output>) {
+    fn record_failure(&mut self, now: Time, reason: Problem, out: &mut Vec<Output>) {
         self.progress.waiting.clone_from(&reason);
         if now.since(*self.failing_since.get_or_insert(now)) >= retry_limit(self.record.phase) {
             self.abort(reason, out);
         }
     }
 
-    fn abort(&mut self, error: String, out: &mut Vec<Output>) {
+    fn abort(&mut self, error: Problem, out: &mut Vec<Output>) {
         let VolumeMove { id, phase, ref volumes, .. } = self.record;
         if !self.is_proposing {
             log::warn!(
@@ -222,22 +228,33 @@ impl PhaseState {
 
 impl Failure {
     /// The message for the user.
-    pub(crate) fn describe(self, leader: &Manager) -> String {
+    pub(crate) fn describe(self, leader: &Manager) -> Problem {
         let name = |node| leader.node_name(node);
-        let printable = |reason: String| -> String {
-            reason.chars().filter(|it| !it.is_control()).take(REASON_CHARS_MAX).collect()
-        };
+
         match self {
-            Self::Disconnected(node) => format!("the connection to node {} was lost", name(node)),
+            Self::Disconnected(node) => {
+                Problem::new(format!("the connection to node {} was lost", name(node)))
+            }
             Self::Unavailable(node, reason) => {
-                format!("node {} is not available: {}", name(node), printable(reason))
+                printable(reason).prefixed(format!("node {} is not available: ", name(node)))
             }
             Self::Refused(node, _, reason) => {
                 // A node's runtime does not know its name.
-                let reason = reason.replace("--to this node", &format!("--to {}", name(node)));
-                format!("node {}: {}", name(node), printable(reason))
+                let option = format!("--to {}", name(node));
+                let reason = reason.map_text(|text| text.replace("--to this node", &option));
+                printable(reason).prefixed(format!("node {}: ", name(node)))
             }
-            Self::Interrupted => "the transfer was interrupted".to_owned(),
+            Self::Interrupted => Problem::new("the transfer was interrupted"),
         }
+    }
+}
+
+/// A node's message without control characters. One that is too long keeps only its start.
+fn printable(reason: Problem) -> Problem {
+    let reason = reason.map_text(|text| text.replace(char::is_control, ""));
+    let text = reason.to_string();
+    match text.char_indices().nth(REASON_CHARS_MAX) {
+        Some((end, _)) => Problem::new(&text[..end]),
+        None => reason,
     }
 }

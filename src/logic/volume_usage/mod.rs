@@ -6,6 +6,7 @@ mod warnings;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
 use skep_model::local_data::parse_volume_name;
@@ -23,7 +24,7 @@ use crate::view::View;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeCopy {
     /// The volume's name.
-    pub name: String,
+    pub name: DataName,
     /// The node, which may have been removed.
     pub node: NodeId,
     /// That node's host name.
@@ -40,7 +41,7 @@ fn may_mount(
     service: &Service,
     spec: &ServiceSpec,
     node: &Node,
-    name: &str,
+    name: &DataName,
     image_path: &str,
 ) -> bool {
     let is_expansion = |slot: u64| {
@@ -48,17 +49,18 @@ fn may_mount(
         let task = Task { node: Some(node.id), service_labels: spec.labels.clone(), ..sample };
         let context = Context { task: &task, node: node.id, description: &node.description };
         named_mounts(&spec.task).any(|mount| {
-            template::expand(mount.name, Some(&context)).is_ok_and(|expanded| expanded == name)
+            template::expand(mount.name, Some(&context))
+                .is_ok_and(|expanded| expanded == name.as_str())
         })
     };
-    named_mounts(&spec.task).any(|mount| mount.name == name)
-        || parse_volume_name(name, spec.name.as_str()).is_some_and(|it| it.0 == image_path)
+    named_mounts(&spec.task).any(|mount| *name == mount.name)
+        || parse_volume_name(name.as_str(), spec.name.as_str()).is_some_and(|it| it.0 == image_path)
         || slots_for(spec, name).into_iter().any(is_expansion)
 }
 
 /// The path that a volume keeps because an image declares it as `VOLUME`, or an empty string.
 #[must_use]
-pub fn image_path(view: &View, name: &str) -> String {
+pub fn image_path(view: &View, name: &DataName) -> String {
     let record = view.volumes.get(name);
     let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
     let recorded = record.map(|record| &record.image_path);
@@ -67,9 +69,10 @@ pub fn image_path(view: &View, name: &str) -> String {
     let derived = || {
         view.cluster.as_ref().filter(|it| it.feature_level < skep_model::volume_copy::LEVEL)?;
         let claims = &record?.claims;
-        let (path, _) = claims.iter().find_map(|it| parse_volume_name(name, &it.service))?;
+        let (path, _) =
+            claims.iter().find_map(|it| parse_volume_name(name.as_str(), &it.service))?;
         let mut mounts = view.services.iter().flat_map(|it| named_mounts(&it.spec.task));
-        mounts.all(|it| it.name != name).then_some(path)
+        mounts.all(|it| *name != it.name).then_some(path)
     };
     paths.find(|path| !path.is_empty()).cloned().or_else(derived).unwrap_or_default()
 }
@@ -77,7 +80,7 @@ pub fn image_path(view: &View, name: &str) -> String {
 /// Those of a node's volumes that the current or the previous spec of a service mounts, in any slot,
 /// or that keep a path of a service's image.
 #[must_use]
-pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<String>) -> BTreeSet<String> {
+pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<DataName>) -> BTreeSet<DataName> {
     let Some((node, _)) = view.nodes.iter().find(|(it, _)| it.id == node) else { return names };
     names.retain(|name| {
         let path = image_path(view, name);
@@ -93,8 +96,8 @@ pub fn referenced(view: &View, node: NodeId, mut names: BTreeSet<String>) -> BTr
 #[must_use]
 pub fn copies(view: &View) -> Vec<VolumeCopy> {
     let mut copies = BTreeMap::new();
-    let unclaimed = |name: &str, node, node_name: &str| VolumeCopy {
-        name: name.to_owned(),
+    let unclaimed = |name: &DataName, node, node_name: &str| VolumeCopy {
+        name: name.clone(),
         node,
         node_name: node_name.to_owned(),
         claimed: false,
@@ -131,7 +134,7 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
 /// The services with a task that can run only on this node, each with a volume or bind source
 /// that pins it and is not moving away.
 #[must_use]
-pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
+pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, DataName)> {
     let of_task = |catalog: &Catalog<'_>, task: &Task| {
         let spec = &catalog.store.service(task.service).filter(|_| task.is_active())?.spec;
         let has_pin = label::PINNED_NODE.get(&spec.labels) == Some(node);
@@ -140,7 +143,7 @@ pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, String)> {
             followed_claim(catalog, name, task).is_some_and(|claim| claim.node == node)
                 && catalog.move_of(name).is_none_or(|it| it.from != node)
         });
-        let names = paths.filter(|path| has_pin && may_hold_data(path)).chain(claimed);
+        let names = paths.filter(|path| has_pin && may_hold_data(path.as_str())).chain(claimed);
         Some(Vec::from_iter(names.map(|name| (spec.name.to_string(), name))))
     };
     Catalog::with_view(view, |catalog| {

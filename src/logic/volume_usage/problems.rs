@@ -1,8 +1,10 @@
 //! Why services need the user: they are held, a run has failed, or their data is missing, outdated or split.
 //! Every command and page that reports this uses these texts.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::Service;
 
 use crate::data::{Catalog, copy_problem, local_data, named_mounts};
@@ -11,7 +13,7 @@ use crate::view::View;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
 #[must_use]
-pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
+pub fn of_copy(view: &View, name: &DataName, node: NodeId) -> Option<Problem> {
     // The target of a move may not have reported its copy yet.
     let mut moves = view.volume_moves.iter().filter(|it| !it.phase.is_finished());
     if moves.any(|it| it.to == node && it.covers(name)) {
@@ -26,100 +28,114 @@ pub fn of_copy(view: &View, name: &str, node: NodeId) -> Option<String> {
     copy_problem(name, record, node, nodes(), view.standbys.iter().any(|it| it.can_replace(name)))
 }
 
-fn of_runs(service: &Service) -> Option<String> {
+fn of_runs(service: &Service) -> Option<Problem> {
     let (name, runs) = (&service.spec.name, service.runs().filter(|_| !service.spec.stopped)?);
     if runs.is_overdue {
-        return Some(format!(
-            "its run has not ended, so later runs are skipped: see 'skep service ps {name}', and \
-             end it with 'skep stop {name}'"
-        ));
+        return Some(
+            Problem::new("its run has not ended, so later runs are skipped")
+                .mention("see", format!("skep service ps {name}"))
+                .mention(", and end it with", format!("skep stop {name}")),
+        );
     }
     runs.has_failed.then(|| {
-        format!("its last run failed: see 'skep service logs {name}', and retry with 'skep service run {name}'")
+        Problem::new("its last run failed")
+            .mention("see", format!("skep service logs {name}"))
+            .mention(", and retry with", format!("skep service run {name}"))
     })
 }
 
 /// A member keeps running after the loss of its owner, but has no network.
-fn of_owner(view: &View, service: &Service) -> Option<String> {
+fn of_owner(view: &View, service: &Service) -> Option<Problem> {
     let sharing = service.spec.task.sharing();
     let missing = sharing.joined().filter(|_| !service.spec.stopped).find(|name| {
         let owner = view.services.iter().find(|it| it.spec.name == **name);
         owner.is_none_or(|it| !sharing.is_offered_by(name, it.spec.task.sharing()))
     })?;
-    Some(format!(
-        "service {missing} is gone or no longer shares its namespaces: deploy it again, or remove \
-         this one with 'skep service rm {}'",
-        service.spec.name
-    ))
+    Some(
+        Problem::new(format!("service {missing} is gone or no longer shares its namespaces"))
+            .about(missing)
+            .mention(
+                "deploy it again, or remove this one with",
+                format!("skep service rm {}", service.spec.name),
+            ),
+    )
 }
 
 /// The causes and remedies for each service that has any, by the service's name.
 #[must_use]
-pub fn by_service(view: &View) -> BTreeMap<&str, Vec<String>> {
-    let mut found = BTreeMap::<&str, BTreeSet<String>>::new();
+pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
+    let mut found = BTreeMap::<&str, Vec<Problem>>::new();
     let service_named = |name: &str| view.services.iter().find(|it| it.spec.name.as_str() == name);
     for (name, record) in &view.volumes {
         for claim in &record.claims {
-            if let Some(text) = of_copy(view, name, claim.node)
+            if let Some(problem) = of_copy(view, name, claim.node)
                 && let Some(service) = service_named(&claim.service)
                 && needs_data(view, service, name)
             {
-                found.entry(service.spec.name.as_str()).or_default().insert(text);
+                found.entry(service.spec.name.as_str()).or_default().push(problem);
             }
         }
     }
     // Only its node knows that a bind source is missing.
     let waiting = view.tasks.iter().filter(|it| it.status.awaits_data());
     for task in waiting.filter(|it| it.is_active()) {
-        found.entry(task.service_name.as_str()).or_insert_with(|| [task.status.err.clone()].into());
+        found.entry(task.service_name.as_str()).or_insert_with(|| vec![task.status.error()]);
     }
-    for (service, text) in split_groups(view) {
-        found.entry(service).or_insert_with(|| [text].into());
+    for (service, problem) in split_groups(view) {
+        found.entry(service).or_insert_with(|| vec![problem]);
     }
-    let mut found: BTreeMap<_, Vec<_>> =
-        found.into_iter().map(|(name, texts)| (name, texts.into_iter().collect())).collect();
-    for (service, text) in view
+    for problems in found.values_mut() {
+        problems.sort_by_cached_key(Problem::to_string);
+        problems.dedup();
+    }
+    for (service, problem) in view
         .services
         .iter()
         .filter_map(|it| Some((it, of_owner(view, it).or_else(|| of_runs(it))?)))
     {
-        found.entry(service.spec.name.as_str()).or_default().push(text);
+        found.entry(service.spec.name.as_str()).or_default().push(problem);
     }
     for service in &view.services {
         let (name, Some(reason)) = (service.spec.name.as_str(), hold_reason(service)) else {
             continue;
         };
-        found.entry(name).or_default().push(format!(
-            "it is held, so its tasks are not replaced: {reason}. Deploy or update it with its \
-             current definition, or accept what 'skep service inspect {name}' shows with 'skep \
-             service update --force {name}'"
-        ));
+        found.entry(name).or_default().push(
+            Problem::new(format!("it is held, so its tasks are not replaced: {reason}"))
+                .separated_by(". ")
+                .mention(
+                    "Deploy or update it with its current definition, or accept what",
+                    format!("skep service inspect {name}"),
+                )
+                .mention(" shows with", format!("skep service update --force {name}")),
+        );
     }
     found
 }
 
 /// One line for each problem, with the name of its service.
 #[must_use]
-pub fn lines(view: &View) -> Vec<String> {
+pub fn lines(view: &View) -> Vec<Problem> {
     let mut lines = Vec::new();
-    for (service, texts) in by_service(view) {
-        lines.extend(texts.iter().map(|text| format!("service {service}: {text}")));
+    for (service, problems) in by_service(view) {
+        for problem in problems {
+            lines.push(problem.prefixed(format!("service {service}: ")).about(service));
+        }
     }
     lines
 }
 
 /// A claim outlives the mount, and a service may be stopped. A held one may have no task.
-fn needs_data(view: &View, service: &Service, name: &str) -> bool {
+fn needs_data(view: &View, service: &Service, name: &DataName) -> bool {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service.id);
     hold_reason(service).is_some()
         || tasks.any(|task| {
-            task.is_active() && local_data(&service.spec, task).iter().any(|it| it.name == name)
+            task.is_active() && local_data(&service.spec, task).iter().any(|it| it.name == *name)
         })
 }
 
 /// The services that share a tmpfs with another one, but have their data on another node, as after
 /// two releases. Constraints may separate services on purpose.
-fn split_groups(view: &View) -> Vec<(&str, String)> {
+fn split_groups(view: &View) -> Vec<(&str, Problem)> {
     let (mut first_users, mut found) = (BTreeMap::new(), Vec::new());
     for service in view.services.iter().filter(|it| it.spec.task.placement.constraints.is_empty()) {
         let (name, mounts) = (service.spec.name.as_str(), named_mounts(&service.spec.task));
@@ -137,13 +153,14 @@ fn split_groups(view: &View) -> Vec<(&str, String)> {
                 continue;
             }
             let host = target.display_name();
-            let remedy =
+            let relocation =
                 Catalog::with_view(view, |it| it.relocation(data, node.id, Some(target.id)));
             let tmpfs = tmpfs.name;
-            found.push((
-                name,
-                format!("it does not share the tmpfs {tmpfs:?} with {other} on {host}: {remedy}"),
-            ));
+            let problem = Problem::new(format!(
+                "it does not share the tmpfs {tmpfs:?} with {other} on {host}"
+            ))
+            .about_all([tmpfs, other]);
+            found.push((name, relocation.prescribe(problem, "")));
         }
     }
     found

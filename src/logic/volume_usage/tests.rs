@@ -6,6 +6,7 @@ use skep_base::id::TaskId;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::Mode;
 use skep_model::service::{
     Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
@@ -59,7 +60,7 @@ fn claim(view: &mut View, volume: &str, service: &str, node: NodeId) {
 }
 
 fn is_referenced(service: Service, name: &str) -> bool {
-    !referenced(&view(vec![service]), PI1, [name.to_owned()].into()).is_empty()
+    !referenced(&view(vec![service]), PI1, [name.into()].into()).is_empty()
 }
 
 #[test]
@@ -129,7 +130,7 @@ fn only_services_that_cannot_move_are_pinned_to_a_node() {
         web,
     ]);
     claim(&mut view, "data", "db", PI2);
-    let expected = ["backup", "db"].map(|service| (service.to_owned(), "data".to_owned()));
+    let expected = ["backup", "db"].map(|service| (service.to_owned(), "data".into()));
     assert_eq!(pinned_to(&view, PI2), expected.into());
     assert_eq!(pinned_to(&view, PI1), BTreeSet::new());
 }
@@ -166,7 +167,8 @@ fn start_first_warns_of_a_kept_image_volume() {
         let record = view.volumes.get_mut("volume").unwrap();
         *record =
             RecordFields { image_path: path.to_owned(), ..RecordFields::clone(record) }.into();
-        let names_path = start_first_warning(&view, &spec).map(|it| it.contains("VOLUME /kept"));
+        let names_path =
+            start_first_warning(&view, &spec).map(|it| it.cause.contains("VOLUME /kept"));
         assert_eq!(names_path, warns.then_some(true), "{owner} {path}");
     }
 }
@@ -176,7 +178,7 @@ fn several_unclaimed_copies_are_reported() {
     let db = service(1, "db", "data", &[]);
     let mut view = view(Vec::new());
     let warning = copy_choice_warning(&view, &db.spec).unwrap();
-    assert!(warning.starts_with("volume \"data\" exists on pi1, pi2,"), "{warning}");
+    assert!(warning.cause.starts_with("volume \"data\" exists on pi1, pi2,"), "{warning}");
 
     let mut constrained = db.spec.clone();
     constrained.task.placement.constraints.push("node.hostname==pi2".into());
@@ -197,7 +199,7 @@ fn a_constraint_that_excludes_all_copies_is_reported() {
     let mut view = view(Vec::new());
     claim(&mut view, "data", "other", PI2);
     let warning = copy_choice_warning(&view, &db).unwrap();
-    assert!(warning.contains("is on pi1, pi2, which the constraints exclude"), "{warning}");
+    assert!(warning.cause.contains("is on pi1, pi2, which the constraints exclude"), "{warning}");
     claim(&mut view, "data", "db", PI2);
     assert_eq!(copy_choice_warning(&view, &db), None);
 }
@@ -219,8 +221,8 @@ fn image_volumes_belong_to_their_service() {
         |name: &str| NodeVolume { name: name.into(), image_path: "/data".into(), ..<_>::default() };
     Arc::make_mut(&mut view.nodes[0].0).description.volumes =
         Some(vec![volume("db_data_1"), volume("old_data_1")]);
-    let names = ["db_data_1", "old_data_1"].map(str::to_owned);
-    assert_eq!(referenced(&view, PI1, names.into()), ["db_data_1".to_owned()].into());
+    let names = ["db_data_1", "old_data_1"].map(DataName::new);
+    assert_eq!(referenced(&view, PI1, names.into()), ["db_data_1".into()].into());
     let services =
         |name: &str| copies(&view).into_iter().find(|it| it.name == name).unwrap().services;
     assert_eq!(
@@ -236,8 +238,8 @@ fn a_claim_marks_an_image_volume_until_the_upgrade_is_finalized() {
         let cluster = skep_model::cluster::Cluster { feature_level: level, ..fixture::cluster(5) };
         view.cluster = Some(Arc::new(cluster));
         claim(&mut view, "db_data_1", "db", PI1);
-        assert_eq!(image_path(&view, "db_data_1"), path);
-        let kept = referenced(&view, PI1, ["db_data_1", "db_old_1"].map(str::to_owned).into());
+        assert_eq!(image_path(&view, &"db_data_1".into()), path);
+        let kept = referenced(&view, PI1, ["db_data_1", "db_old_1"].map(DataName::new).into());
         assert_eq!(kept.len(), usize::from(level == 6));
     }
 }
@@ -245,13 +247,13 @@ fn a_claim_marks_an_image_volume_until_the_upgrade_is_finalized() {
 #[test]
 fn a_bind_pins_its_service_with_a_claim_and_gets_a_warning_without() {
     let mut db = with_bind(fixture::service(1, "db"), "/srv/db");
-    assert!(unclaimed_bind_warning(None, &db.spec).unwrap().contains("writes to /srv/db"));
+    assert!(unclaimed_bind_warning(None, &db.spec).unwrap().cause.contains("writes to /srv/db"));
     assert_eq!(unclaimed_bind_warning(Some(&db.spec), &db.spec), None);
     DataLabels { binds: vec!["/srv/db".into()], ..<_>::default() }.write(&mut db.spec.labels);
     assert_eq!(unclaimed_bind_warning(None, &db.spec), None);
     let mut view = view(vec![db]);
     claim(&mut view, "/srv/db", "db", PI2);
-    assert_eq!(pinned_to(&view, PI2), [("db".to_owned(), "/srv/db".to_owned())].into());
+    assert_eq!(pinned_to(&view, PI2), [("db".to_owned(), "/srv/db".into())].into());
 }
 
 #[test]
@@ -270,8 +272,11 @@ fn problems_name_held_services_and_unusable_copies() {
     view.volumes.get_mut("lost").unwrap().mark_missing(PI1);
     let lines = problems::lines(&view);
     let [db, held] = &lines[..] else { panic!("{lines:?}") };
-    assert!(db.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
-    assert!(held.contains("the cause") && held.contains("update --force held"), "{held}");
+    assert!(db.cause.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
+    assert!(
+        held.cause.contains("the cause") && held.to_string().contains("update --force held"),
+        "{held}"
+    );
 }
 
 #[test]
@@ -288,7 +293,7 @@ fn problems_name_a_tmpfs_group_that_its_claims_have_split() {
         claim(&mut view, "web", "web", node);
         let lines = problems::lines(&view);
         assert_eq!(lines.len(), count, "{lines:?}");
-        assert!(lines.iter().all(|it| it.contains("'skep volume move web pi1'")), "{lines:?}");
+        assert!(lines.iter().all(|it| it.commands().eq(["skep volume move web pi1"])), "{lines:?}");
     }
 }
 
@@ -315,8 +320,10 @@ fn a_removal_leaves_no_copy_that_a_service_would_use() {
         }
         let others = [(copies(&view).remove(1), !has("down"))];
         match (removal::target(&view, has("own"), &others), expected) {
-            (Err(error), Err(remedy)) => assert!(error.contains(remedy), "{facts}: {error}"),
-            (found, _) => assert_eq!(found, expected.map_err(str::to_owned), "{facts}"),
+            (Err(error), Err(remedy)) => {
+                assert!(error.to_string().contains(remedy), "{facts}: {error}")
+            }
+            (found, _) => assert_eq!(found, expected.map_err(Problem::new), "{facts}"),
         }
     }
 }

@@ -1,47 +1,60 @@
 //! Warnings about the data of a service that is being created or updated.
 
 use skep_base::collections::BTreeSet;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
 use skep_model::volume::Claim;
 
 use super::image_path;
-use crate::data::{NamedMount, exclusive_volume, named_mounts};
+use crate::data::{exclusive_volume, named_mounts};
 use crate::scheduler::constraint::satisfies_constraints;
 use crate::view::View;
 
 /// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
 /// or have a volume.
 #[must_use]
-pub fn start_first_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+pub fn start_first_warning(view: &View, spec: &ServiceSpec) -> Option<Problem> {
     let starts_first =
         spec.update.iter().chain(&spec.rollback).any(|it| it.order == UpdateOrder::StartFirst);
     if !starts_first || spec.mode == (Mode::Replicated { replicas: 0 }) {
         return None;
     }
     if spec.task.on_disconnect == OnDisconnect::Stop {
-        return Some(format!(
-            "service {} uses stop-first instead of start-first, because on-disconnect is stop, so \
-             two of its tasks must not run at once. If that is safe, set on-disconnect to keep.",
-            spec.name
-        ));
+        return Some(
+            Problem::new(format!(
+                "service {} uses stop-first instead of start-first, because on-disconnect is \
+                 stop, so two of its tasks must not run at once. If that is safe, set \
+                 on-disconnect to keep.",
+                spec.name
+            ))
+            .about(&spec.name),
+        );
     }
     let Some(volume) = exclusive_volume(&spec.task, spec.mode) else {
         let (service, path) = (&spec.name, kept_image_path(view, spec)?);
-        return Some(format!(
-            "service {service} uses stop-first instead of start-first, because two tasks would \
-             write to its image's VOLUME {path} at once. If that data is not needed, mount a tmpfs \
-             there."
-        ));
+        return Some(
+            Problem::new(format!(
+                "service {service} uses stop-first instead of start-first, because two tasks \
+                 would write to its image's VOLUME {path} at once. If that data is not needed, \
+                 mount a tmpfs there."
+            ))
+            .about(service),
+        );
     };
-    Some(format!(
-        "service {} uses stop-first instead of start-first, because two tasks would write to \
-         volume {volume:?} at once. If that is safe, add volume-shareable to the mount (with \
-         Docker's CLI: volume-label=skep.shareable=true).",
-        spec.name
-    ))
+    Some(
+        Problem::new(format!(
+            "service {} uses stop-first instead of start-first, because two tasks would write to \
+             volume {volume:?} at once. If that is safe, add volume-shareable to the mount (with \
+             Docker's CLI: volume-label=skep.shareable=true).",
+            spec.name
+        ))
+        .about(&spec.name)
+        .about(volume),
+    )
 }
 
 /// A path of the image for which the service has claimed a volume, and which no mount replaces.
@@ -57,13 +70,14 @@ fn kept_image_path(view: &View, spec: &ServiceSpec) -> Option<String> {
 /// The warning for a spec that is about to claim one of several copies of a volume, or whose
 /// constraints exclude all copies.
 #[must_use]
-pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
+pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<Problem> {
     if spec.mode == (Mode::Replicated { replicas: 0 }) {
         return None;
     }
     let (service, constraints) = (&spec.name, &spec.task.placement.constraints);
     let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
-    mounts.find_map(|NamedMount { name, .. }| {
+    mounts.find_map(|mount| {
+        let name = &DataName::new(mount.name);
         let record = view.volumes.get(name).cloned().unwrap_or_default();
         let mut nodes = Vec::from_iter(view.nodes.iter().map(|(node, _)| node));
         nodes.retain(|node| {
@@ -72,20 +86,29 @@ pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
         let first = nodes.first()?.display_name();
         let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
         if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {
-            return Some(format!(
-                "volume {name:?} exists on {hosts}, and no service has claimed it. Without a \
-                 constraint such as node.hostname=={first}, service {service} starts on any of \
-                 these copies."
-            ));
+            return Some(
+                Problem::new(format!(
+                    "volume {name:?} exists on {hosts}, and no service has claimed it. Without a \
+                     constraint such as node.hostname=={first}, service {service} starts on any \
+                     of these copies."
+                ))
+                .about(name)
+                .about(service),
+            );
         }
         // A service with a claim waits instead.
         let starts_empty = record.claims.iter().all(|it| it.service != service.as_str())
             && !nodes.iter().any(|node| satisfies_constraints(node, constraints));
         starts_empty.then(|| {
-            format!(
-                "volume {name:?} is on {hosts}, which the constraints exclude, so service {service} \
-                 starts with an empty volume: to use the data, change the constraints, or first run \
-                 'skep volume move {name} NODE'"
+            Problem::new(format!(
+                "volume {name:?} is on {hosts}, which the constraints exclude, so service \
+                 {service} starts with an empty volume"
+            ))
+            .about(name)
+            .about(service)
+            .mention(
+                "to use the data, change the constraints, or first run",
+                format!("skep volume move {name} NODE"),
             )
         })
     })
@@ -93,11 +116,14 @@ pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<String> {
 
 /// The warning for the writable binds that a spec adds, if nothing keeps its tasks with their data.
 #[must_use]
-pub fn unclaimed_bind_warning(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> Option<String> {
-    let written = |spec: &ServiceSpec| -> BTreeSet<String> {
+pub fn unclaimed_bind_warning(
+    current: Option<&ServiceSpec>,
+    spec: &ServiceSpec,
+) -> Option<Problem> {
+    let written = |spec: &ServiceSpec| -> BTreeSet<DataName> {
         let mounts = spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
         let binds = mounts.filter(|mount| !matches!(mount.kind, MountKind::Volume { .. }));
-        binds.filter_map(Mount::host_path).filter(|path| may_hold_data(path)).collect()
+        binds.filter_map(Mount::host_path).filter(|path| may_hold_data(path.as_str())).collect()
     };
     let (known, claimed) =
         (current.map(written).unwrap_or_default(), DataLabels::read(&spec.labels).binds);
@@ -105,11 +131,14 @@ pub fn unclaimed_bind_warning(current: Option<&ServiceSpec>, spec: &ServiceSpec)
     paths.retain(|path| !known.contains(path) && !claimed.contains(path));
     let can_move = !spec.mode.is_global() && spec.task.placement.constraints.is_empty();
     (can_move && !paths.is_empty()).then(|| {
-        format!(
-            "service {} writes to {} on whichever node runs it, and leaves that data behind when it \
-             moves: use a named volume, add a constraint, or deploy it with 'skep stack deploy'",
+        Problem::new(format!(
+            "service {} writes to {} on whichever node runs it, and leaves that data behind when \
+             it moves",
             spec.name,
-            paths.join(" and ")
-        )
+            DataName::join(&paths, " and ")
+        ))
+        .about(&spec.name)
+        .about_all(&paths)
+        .mention("use a named volume, add a constraint, or deploy it with", "skep stack deploy")
     })
 }

@@ -8,6 +8,7 @@ use skep_base::id::{NetworkId, TaskId};
 use skep_base::time::{Now, Time};
 use skep_model::cluster::Fence;
 use skep_model::network::Network;
+use skep_model::problem::Problem;
 use skep_model::resource::Generic;
 use skep_model::status::Wait;
 use skep_model::task::{Task, TaskState};
@@ -124,7 +125,7 @@ impl Worker {
                 task_machine.check = check;
                 task_machine.retry = None;
                 task_machine.host = HostState::Created;
-                task_machine.set_state(TaskState::Ready, now.wall, "prepared", String::new());
+                task_machine.set_state(TaskState::Ready, now.wall, "prepared", Problem::default());
             }
             Outcome::Started { pid } => {
                 task_machine.retry = None;
@@ -249,7 +250,7 @@ fn claim_addresses(
 
 fn start(state: &mut TaskMachine, now: Now, deadline: Option<Time>) -> Action {
     if state.status.state < TaskState::Starting {
-        state.set_state(TaskState::Starting, now.wall, "starting", String::new());
+        state.set_state(TaskState::Starting, now.wall, "starting", Problem::default());
     }
     Action::Start { deadline }
 }
@@ -286,7 +287,19 @@ fn record_to_persist(
     };
     let task = writes_record.then(|| state.take_record()).flatten()?;
     let networks = networks_of(&task, networks);
-    Some(Box::new(PersistedTask { networks, chain_index: state.chain_index, fence, task }))
+    Some(Box::new(PersistedTask {
+        networks,
+        chain_index: state.chain_index,
+        fence,
+        task: without_error_fields(task),
+    }))
+}
+
+/// A task record on disk has only the text of its error, so that the previous release can read it.
+/// With the fields, the host would find its record changed at every retry, and write it again.
+fn without_error_fields(mut task: Task) -> Task {
+    task.status.problem = None;
+    task
 }
 
 fn networks_of(task: &Task, networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<Network> {
@@ -308,7 +321,7 @@ fn prepare(
     let context =
         template::Context { task: &task, node: config.node, description: &config.description };
     let expanded = template::expand_container(&task.spec.container, Some(&context));
-    let expanded = expanded.and_then(|mut container| {
+    let expanded = expanded.map_err(Problem::new).and_then(|mut container| {
         container.env.extend(Generic::env_vars(&task.generic));
         task_files.denial(&task).map_or(Ok(()), Err)?;
         Ok((template::task_files(&container, &context, task_files.contents())?, container))
@@ -321,7 +334,7 @@ fn prepare(
         }
     };
     if state.status.state < TaskState::Preparing {
-        state.set_state(TaskState::Preparing, now.wall, "preparing", String::new());
+        state.set_state(TaskState::Preparing, now.wall, "preparing", Problem::default());
     }
     state.persisted = Some(state.state_to_persist());
     state.recorded_addresses.clone_from(&task.addresses);
@@ -330,7 +343,7 @@ fn prepare(
     let networks = networks_of(&task, networks);
     Some(Action::Prepare(Box::new(Prepare {
         networks,
-        task: task.as_ref().clone(),
+        task: without_error_fields(task.as_ref().clone()),
         credentials: task_files.credentials(&container.image),
         pid_owner: owners.pid_owner(&task),
         container,
@@ -345,7 +358,7 @@ fn handle_failure(
     state: &mut TaskMachine,
     now: Now,
     kind: ActionKind,
-    err: String,
+    err: Problem,
     temporary: bool,
     starting: bool,
 ) {

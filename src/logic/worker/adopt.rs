@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skep_base::time::Now;
+use skep_model::problem::Problem;
 use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::health::recovered_state;
@@ -34,7 +35,7 @@ impl TaskMachine {
         } else {
             Arc::new(Task { desired, ..task.as_ref().clone() })
         };
-        if is_first || complete || adopted || task.status == self.status {
+        if is_first || complete || adopted || task.status.equals_as_text(&self.status) {
             self.reported_status = Some(task.status.clone());
             self.reported_cleaned = false;
         }
@@ -61,7 +62,7 @@ impl TaskMachine {
     /// Marks the task as terminated because a successor exists. Uses the recorded exit, if any.
     pub(super) fn supersede(&mut self, now: Now) {
         self.apply_exit();
-        let err = "exit status was not recorded".to_owned();
+        let err = Problem::new("exit status was not recorded");
         self.set_state(TaskState::Failed, now.wall, "started", err);
     }
 
@@ -81,7 +82,7 @@ impl TaskMachine {
                 let state = recovered_state(self.is_healthy());
                 if self.status.state < state {
                     let message = if self.is_healthy() { "started" } else { "starting" };
-                    self.set_state(state, now.wall, message, String::new());
+                    self.set_state(state, now.wall, message, Problem::default());
                 }
                 if self.status.state == TaskState::Running {
                     self.status.ports = self.host_ports();
@@ -94,7 +95,7 @@ impl TaskMachine {
             }
             HostState::Partial if self.has_run_once() => {
                 self.host = HostState::Exited;
-                self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.to_owned());
+                self.set_state(TaskState::Failed, now.wall, "started", ERR_WENT_DOWN.into());
             }
             HostState::Exited if !self.restarts_after_reboot() => self.apply_exit(),
             // The state cannot go back, so a pid of 0 reports that the container is not running.

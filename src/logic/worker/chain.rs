@@ -381,6 +381,7 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
             exit_code: None,
             // Reuse the dynamically assigned host ports.
             ports: status.ports.clone(),
+            problem: None,
         },
         ..task.clone()
     }

@@ -6,7 +6,8 @@
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
-use skep_model::local_data::{overlaps, parse_volume_name};
+use skep_model::data_name::DataName;
+use skep_model::local_data::parse_volume_name;
 use skep_model::service::Mount;
 use skep_model::task::Task;
 use skep_model::volume_copy::Claims;
@@ -20,7 +21,7 @@ pub(super) struct HostClaims {
     /// The claims that the host has.
     sent: Claims,
     /// Those among them that the leader has dropped.
-    retained: Vec<String>,
+    retained: Vec<DataName>,
 }
 
 impl HostClaims {
@@ -32,7 +33,7 @@ impl HostClaims {
         self.sent.len() == self.retained.len()
     }
 
-    pub(super) fn has_standby(&self, name: &str) -> bool {
+    pub(super) fn has_standby(&self, name: &DataName) -> bool {
         self.sent.get(name).is_some_and(|it| it.has_standby)
     }
 
@@ -75,21 +76,22 @@ impl HostClaims {
     }
 }
 
-fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>, name: &str) -> bool {
+fn has_stale_writer(tasks: &BTreeMap<TaskId, TaskMachine>, name: &DataName) -> bool {
     let mut stale = tasks.values().filter(|state| state.has_stale_record());
     stale
         .any(|it| (it.is_writer() && mounts(&it.task, name)) || keeps_image_path_in(&it.task, name))
 }
 
 /// Whether the task mounts this volume, or files of this bind source.
-fn mounts(task: &Task, name: &str) -> bool {
+fn mounts(task: &Task, name: &DataName) -> bool {
     let mut paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
-    named_mounts(&task.spec).any(|mount| mount.name_for(task) == name)
-        || paths.any(|path| overlaps(&path, name))
+    named_mounts(&task.spec).any(|mount| mount.name_for(task) == *name)
+        || paths.any(|path| path.overlaps(name))
 }
 
 /// The first task of a slot has no mount for a `VOLUME` of its image: the host adds it.
-pub(super) fn keeps_image_path_in(task: &Task, name: &str) -> bool {
+pub(super) fn keeps_image_path_in(task: &Task, name: &DataName) -> bool {
     task.keeps_image_volumes()
-        && parse_volume_name(name, task.service_name.as_str()).is_some_and(|it| it.1 == task.slot)
+        && parse_volume_name(name.as_str(), task.service_name.as_str())
+            .is_some_and(|it| it.1 == task.slot)
 }

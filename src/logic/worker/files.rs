@@ -14,6 +14,7 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::Now;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, Contents, Delivery, Key};
 use skep_model::security::registry_auth;
 use skep_model::task::{Task, TaskState};
@@ -130,7 +131,8 @@ impl FileCache {
         if task_machine.status.err != reason {
             // After a reboot the state may already be `running`, and states never go back.
             let state = task_machine.status.state.max(TaskState::Preparing);
-            task_machine.set_state(state, now.wall, "preparing", reason.clone());
+            let problem = Problem::new(&reason).about(file.name);
+            task_machine.set_state(state, now.wall, "preparing", problem);
             task_machine.status.pid = 0;
             out.push(Output::Waiting { task: task_machine.task.id, reason });
         }
@@ -142,14 +144,17 @@ impl FileCache {
     }
 
     /// The first of the task's files that the leader denied, as an error for the user.
-    pub(super) fn denial(&self, task: &Task) -> Option<String> {
+    pub(super) fn denial(&self, task: &Task) -> Option<Problem> {
         let mut files = task.spec.container.files();
         let file = files
             .find(|it| self.denied.contains(&it.key) && !self.contents.contains_key(&it.key))?;
-        Some(format!(
-            "{0} not found: {1}; update the service to use another {0}",
-            file.kind, file.name
-        ))
+        Some(
+            Problem::new(format!(
+                "{0} not found: {1}; update the service to use another {0}",
+                file.kind, file.name
+            ))
+            .about(file.name),
+        )
     }
 }
 

@@ -310,10 +310,11 @@ impl TaskMachine {
         let Some(health) = &self.health else { return };
         if self.is_unhealthy() && !self.status.is_unhealthy() {
             self.status.mark_unhealthy();
-            self.port_err = std::mem::replace(&mut self.status.err, health.last_failure.clone());
+            self.port_err = std::mem::take(&mut self.status.err);
+            self.status.set_error(health.last_failure.as_str().into());
         } else if health.is_healthy() && self.status.is_unhealthy() {
             "started".clone_into(&mut self.status.message);
-            self.status.err = std::mem::take(&mut self.port_err);
+            self.status.set_error(std::mem::take(&mut self.port_err).into());
         }
     }
 

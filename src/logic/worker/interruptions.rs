@@ -7,6 +7,7 @@
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::{Now, Wall};
+use skep_model::problem::Problem;
 use skep_model::status::Wait;
 use skep_model::task::{Task, TaskState};
 
@@ -97,7 +98,9 @@ impl Worker {
                 state.interrupt(now, Interruption::User);
             } else if is_held && state.host != HostState::Running && !is_starting {
                 let (name, host) = (state.task.display_name(), &config.description.hostname);
-                let err = format!("stopped on {host}: 'skep start {name}' starts it");
+                let err = Problem::new(format!("stopped on {host}"))
+                    .mention("", format!("skep start {name}"))
+                    .advise(" starts it");
                 let exit = state.status.exit_code.map(|_| state.status.timestamp);
                 let current = state.status.state.max(TaskState::Preparing);
                 state.set_err(current, exit.unwrap_or(now.wall), Wait::LocalStart.message(), err);
@@ -105,7 +108,7 @@ impl Worker {
                     state.status.exit_code.get_or_insert(ContainerExit::UNKNOWN_CODE);
                 }
             } else if !is_held && state.status.is_stopped_locally() {
-                state.set_state(state.status.state, now.wall, "starting", String::new());
+                state.set_state(state.status.state, now.wall, "starting", Problem::default());
             }
         }
     }

@@ -14,8 +14,10 @@ use std::sync::Arc;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Span, Time, Wall};
 use skep_model::cluster::Fence;
+use skep_model::data_name::DataName;
 use skep_model::network::Network;
 use skep_model::node::NodeDescription;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, Contents, TaskFile};
 use skep_model::protocol::route::{ListenKey, RouteError, RouteTable};
 use skep_model::service::ContainerSpec;
@@ -80,8 +82,7 @@ pub enum Input {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RefusedPort {
     pub key: ListenKey,
-    /// The reason, for the user.
-    pub reason: String,
+    pub reason: Problem,
 }
 
 /// The result of an action.
@@ -110,15 +111,15 @@ pub enum Outcome {
         /// The mount point.
         point: String,
         /// The reason, for the user.
-        err: String,
+        err: Problem,
     },
     /// The task cannot be prepared, because the node lacks its claimed data. The worker retries
     /// without a time limit.
-    AwaitsData { name: String, mismatch: Mismatch },
+    AwaitsData { name: DataName, mismatch: Mismatch },
     /// The action failed.
     Failed {
         /// The message for the user: operation, object and cause.
-        err: String,
+        err: Problem,
         /// A retry may succeed (network, full disk). The worker retries with backoff, for a limited
         /// time if a session is open.
         temporary: bool,

@@ -64,6 +64,7 @@ use skep_base::id::{NetworkId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::cluster::Fence;
 use skep_model::network::Network;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::Contents;
 use skep_model::task::TaskState;
 
@@ -392,11 +393,11 @@ impl Worker {
                 |number: u16| state.dynamic_ports.iter().any(|(_, taken)| *taken == number);
             match refused_port {
                 None if state.host == HostState::Running && !awaiting_health => {
-                    state.status.err.clear()
+                    state.status.set_error(Problem::default());
                 }
                 None => state.port_err.clear(),
                 Some(port) if state.host == HostState::Running && !awaiting_health => {
-                    state.status.err = routes::bind_error(port);
+                    state.status.set_error(routes::bind_error(port).into());
                 }
                 // The container may already be running. Report the error when the task becomes
                 // `Running`.
@@ -410,7 +411,7 @@ impl Worker {
                     state.ports_generation = None;
                 }
                 Some(port) => {
-                    let err = routes::bind_error(port);
+                    let err = Problem::new(routes::bind_error(port));
                     state.set_state(TaskState::Rejected, now.wall, "preparing", err);
                 }
             }
@@ -437,13 +438,13 @@ impl Worker {
                     // The container ended with its host.
                     state.status.exit_code.get_or_insert(ContainerExit::UNKNOWN_CODE);
                 }
-                let err = state.stop_err();
+                let err = Problem::new(state.stop_err());
                 state.set_state(TaskState::Shutdown, now.wall, "shutdown", err);
             } else if state.host == HostState::Empty
                 && state.status.state >= TaskState::Running
                 && !state.is_terminal()
             {
-                let err = "task directory is missing on the node".to_owned();
+                let err = Problem::new("task directory is missing on the node");
                 state.set_state(TaskState::Failed, now.wall, "started", err);
             }
         }
@@ -517,7 +518,11 @@ impl Worker {
             // Clients take `starting` to mean that the container runs.
             let is_early = state.status.state == TaskState::Starting
                 && state.current_action == Some(ActionKind::Start);
-            if !is_early && state.reported_status.as_ref() != Some(&state.status) {
+            let is_reported = state
+                .reported_status
+                .as_ref()
+                .is_some_and(|reported| reported.equals_as_text(&state.status));
+            if !is_early && !is_reported {
                 state.reported_status = Some(state.status.clone());
                 self.report.statuses.push((*id, state.status.clone()));
             }

@@ -11,6 +11,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Now;
 use skep_model::name::Name;
+use skep_model::problem::Problem;
 use skep_model::task::{Task, TaskState};
 
 use super::task_machine::{ActionKind, Desired, HostState, TaskMachine};
@@ -65,8 +66,11 @@ impl Owners {
             return false;
         };
         let err = match owner {
-            Some(_) => String::new(),
-            None => format!("service {name}, whose namespaces it joins, is not running"),
+            Some(_) => Problem::default(),
+            None => {
+                Problem::new(format!("service {name}, whose namespaces it joins, is not running"))
+                    .about(name)
+            }
         };
         // After a reboot the state is already `running`, and states never go back.
         let current = state.status.state.max(TaskState::Preparing);

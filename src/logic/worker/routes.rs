@@ -18,6 +18,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::network::{Connectivity, Network};
+use skep_model::problem::Problem;
 use skep_model::protocol::route::{ListenKey, Listener, OverlayRoute, RouteTable};
 use skep_model::service::{Port, PublishMode};
 use skep_model::task::{Address, TaskState};
@@ -201,19 +202,20 @@ impl Routes {
         let unbindable = if is_starting { self.unbindable_port(state) } else { None };
         let Some(PublishedPort { key, interface, .. }) = unbindable else {
             if state.awaiting_interface_since.take().is_some() {
-                state.status.err.clear();
+                state.status.set_error(Problem::default());
             }
             return;
         };
         let key = ListenKey { ip: None, ..key };
-        let err =
-            format!("cannot publish port {key}: this node has no address on interface {interface}");
+        let err = Problem::new(format!(
+            "cannot publish port {key}: this node has no address on interface {interface}"
+        ));
         // Reject at once if the interface is missing, as another node may have it. After a reboot
         // it existed before, so wait.
         let may_appear = state.rebooted || self.interfaces.contains_key(&interface);
         let since = *state.awaiting_interface_since.get_or_insert(now.mono);
         if may_appear && now.mono < since + INTERFACE_TIMEOUT {
-            state.status.err = err;
+            state.status.set_error(err);
         } else {
             state.set_state(TaskState::Rejected, now.wall, "preparing", err);
         }

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::problem::Problem;
 use skep_model::service::RestartCondition;
 use skep_model::status::Wait;
 use skep_model::task::{Address, Task, TaskState, TaskStatus};
@@ -43,7 +44,8 @@ const ERR_STANDBY_LEASE_EXPIRED: &str =
     "stopped: lost contact with the managers, and its standby may take over";
 
 /// Error of a task whose shim died.
-const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the container (exit code unknown)";
+const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the \
+                             container (exit code unknown)";
 
 /// What exists of a task on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -255,7 +257,7 @@ impl TaskMachine {
             RecoveredContainer::None => HostState::Partial,
             RecoveredContainer::Created => {
                 // The daemon may have died before it reported this, and an update waits for it.
-                state.set_state(TaskState::Ready, now.wall, "prepared", String::new());
+                state.set_state(TaskState::Ready, now.wall, "prepared", Problem::default());
                 HostState::Created
             }
             RecoveredContainer::Running { pid } => {
@@ -423,7 +425,7 @@ impl TaskMachine {
         state: TaskState,
         at: Wall,
         message: &str,
-        err: String,
+        err: Problem,
     ) -> bool {
         if state < self.status.state || self.is_terminal() {
             return false;
@@ -431,7 +433,7 @@ impl TaskMachine {
         self.status.state = state;
         self.status.timestamp = at;
         message.clone_into(&mut self.status.message);
-        self.status.err = err;
+        self.status.set_error(err);
         if state.is_terminal() {
             self.status.pid = 0;
             self.has_uncounted_restart = state != TaskState::Shutdown && self.task.may_start(state);
@@ -440,8 +442,8 @@ impl TaskMachine {
     }
 
     /// Sets the reason for a retry, unless it is unchanged.
-    pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: String) {
-        if self.status.state < state || self.status.err != err {
+    pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: Problem) {
+        if self.status.state < state || self.status.err != err.to_string() {
             self.set_state(state, at, message, err);
         }
     }
@@ -468,7 +470,7 @@ impl TaskMachine {
     pub(super) fn mark_running(&mut self, now: Now) {
         let is_restart = self.status.state == TaskState::Running || self.exited_by_reboot;
         let message = if is_restart && self.rebooted { MESSAGE_RESTARTED } else { "started" };
-        let err = std::mem::take(&mut self.port_err);
+        let err = Problem::new(std::mem::take(&mut self.port_err));
         if self.set_state(TaskState::Running, now.wall, message, err) {
             self.status.pid = self.pid;
             self.status.ports = self.host_ports();
@@ -531,7 +533,7 @@ impl TaskMachine {
         } else {
             failed(format!("task: non-zero exit ({})", exit.code))
         };
-        if self.set_state(state, exit.at, message, err) {
+        if self.set_state(state, exit.at, message, Problem::new(err)) {
             self.status.exit_code = (!exit.shim_lost).then_some(exit.code);
         }
     }

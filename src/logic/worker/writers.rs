@@ -10,8 +10,10 @@ use std::sync::Arc;
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Now;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
-use skep_model::local_data::{DataLabels, overlaps};
+use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 use skep_model::service::Mount;
 use skep_model::task::Task;
 
@@ -77,7 +79,7 @@ impl LayerHolders {
 
 /// Shows in the task's status why it does not start.
 pub(super) fn report_wait(state: &mut TaskMachine, now: Now) {
-    let err = "an earlier task that uses the same data is still stopping".to_owned();
+    let err = Problem::new("an earlier task that uses the same data is still stopping");
     state.set_err(state.status.state, now.wall, "waiting for an earlier task", err);
 }
 
@@ -101,10 +103,10 @@ fn writes_same_image_path(new: &Task, old: &Task) -> bool {
 fn writes_same_bind(new: &Task, old: &Task) -> bool {
     let claimed = DataLabels::read(&new.service_labels).binds;
     let mut paths = written_paths(new).filter(|path| claimed.contains(path));
-    paths.any(|path| written_paths(old).any(|other| overlaps(&path, &other)))
+    paths.any(|path| written_paths(old).any(|other| path.overlaps(&other)))
 }
 
-fn written_paths(task: &Task) -> impl Iterator<Item = String> {
+fn written_paths(task: &Task) -> impl Iterator<Item = DataName> {
     let mounts = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
-    mounts.filter_map(Mount::host_path).filter(|path| may_hold_data(path))
+    mounts.filter_map(Mount::host_path).filter(|path| may_hold_data(path.as_str()))
 }

@@ -3,6 +3,8 @@
 use super::service::ServiceSpec;
 use super::volume::BindClaim;
 use super::{Labels, engine};
+use crate::data_name::DataName;
+use crate::problem::Details;
 
 engine! {
     DeployRequest {
@@ -20,7 +22,7 @@ engine! {
             orphans: Vec<String>,
             /// The deploy removes the orphans.
             prune: bool,
-            external_volumes: Vec<String>,
+            external_volumes: Vec<DataName>,
             /// A subnet that the deploy will need once it has stopped services.
             subnet: String,
         }
@@ -30,7 +32,7 @@ engine! {
     MountContext {
         omit {
             /// The bind sources that the file names relative to the project or the home directory.
-            relative_paths: Vec<String>,
+            relative_paths: Vec<DataName>,
             /// The paths that the image declares as `VOLUME`, if the image or the mounts are new.
             image_volumes: Vec<String>,
             shared_binds: bool,
@@ -63,7 +65,7 @@ engine! {
             /// The IDs of the nodes that its data and the constraints of its group allow.
             allowed_nodes: Vec<String>,
             /// The volumes and host paths in which it can change data. Absent up to release 0.8.0.
-            written_data: Option<Vec<String>>,
+            written_data: Option<Vec<DataName>>,
             /// Says where it runs.
             note: String,
             /// Why the deploy must not go ahead.
@@ -72,6 +74,7 @@ engine! {
             /// The error is about files in the project's folder that the service does not use, or
             /// that conflict with its own.
             has_unused_files: bool,
+            details: Details,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The responses of `/skep/warnings` and `/skep/check`, which Docker does not have.
 
 use super::engine;
+use crate::problem::{Details, Problem};
 
 /// [`Warning::kind`]: the node cannot open a published port.
 pub const KIND_PORT: &str = "port";
@@ -45,8 +46,11 @@ engine! {
         omit {
             /// The refused port, such as `80/tcp`.
             port: String,
+            /// Why the port is refused. Its problem in `details` has the remedy apart from the cause.
+            reason: String,
             /// The name of the service with the kill switch.
             service: String,
+            details: Details,
         }
     }
 
@@ -58,6 +62,7 @@ engine! {
             service_warnings: Vec<String>,
             standbys: Vec<super::standby::Standby>,
             projects: Vec<super::project::ProjectNotice>,
+            details: Details,
         }
     }
 
@@ -123,7 +128,9 @@ pub const TUNNEL: &str = "tunnel";
 
 impl Warning {
     #[must_use]
-    pub fn new(kind: &str, text: String) -> Self {
-        Self { kind: kind.to_owned(), text, ..Self::default() }
+    pub fn new(kind: &str, problem: impl Into<Problem>) -> Self {
+        let mut details = Details::default();
+        let text = details.record(problem.into());
+        Self { kind: kind.to_owned(), text, details, ..Self::default() }
     }
 }

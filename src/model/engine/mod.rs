@@ -38,6 +38,8 @@ pub mod volume;
 use serde::Serializer;
 use skep_base::collections::BTreeMap;
 
+use crate::problem::Details;
+
 /// `Labels` and every other string map, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;
 
@@ -130,17 +132,19 @@ engine! {
     /// The body of every error response.
     ErrorBody {
         always { message: String = "message" }
+        omit { details: Details }
     }
 
     /// The response to a create request.
     Created {
         always { id: String = "ID" }
-        omit { warnings: Vec<String> }
+        omit { warnings: Vec<String>, details: Details }
     }
 
     /// The response to a change of a node or the swarm, if it has warnings. Docker sends no body.
     Warnings {
         always { warnings: Vec<String> }
+        omit { details: Details }
     }
 
     /// A log, volume or network driver and its options.

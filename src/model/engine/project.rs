@@ -2,6 +2,8 @@
 
 use super::engine;
 use super::project_backup::SavedService;
+use crate::data_name::DataName;
+use crate::problem::Details;
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
 pub const RESOURCE_KIND: &str = "project-files";
@@ -60,6 +62,7 @@ engine! {
             stopped_by_backup: Vec<String>,
             /// `compose restore` has brought the project's data to this cluster.
             is_restored: bool,
+            details: Details,
         }
     }
 
@@ -69,23 +72,24 @@ engine! {
             node_id: String = "NodeID",
             node_name: String,
             /// The volumes and bind sources that the project mounts.
-            data: Vec<String>,
+            data: Vec<DataName>,
             /// What moves, which includes the data of other projects in the group.
-            roots: Vec<String>,
+            roots: Vec<DataName>,
             /// The data to which no service writes.
-            read_only: Vec<String>,
+            read_only: Vec<DataName>,
             /// The volumes with driver options, whose files skep does not store.
-            with_options: Vec<String>,
+            with_options: Vec<DataName>,
             services: Vec<String>,
             /// Why it has to stay on its node.
             obstacle: String,
             /// Why its data cannot be read now.
             problem: String,
+            details: Details,
         }
     }
 
     LeftOut {
-        always { name: String, reason: String }
+        always { name: DataName, reason: String }
     }
 
     ProjectStandby {
@@ -95,10 +99,11 @@ engine! {
             /// Of the standbys that keep some of the project's data.
             ids: Vec<String> = "IDs",
             /// The data that these are meant to copy.
-            covered: Vec<String>,
+            covered: Vec<DataName>,
             left_out: Vec<LeftOut>,
             /// Why the project is only partly protected, with the remedy.
             problem: String,
+            details: Details,
         }
     }
 
@@ -119,7 +124,7 @@ engine! {
             home: Option<String>,
             forget_standby: bool,
             /// The data for which the file asks for a standby.
-            pending_standbys: Option<Vec<String>>,
+            pending_standbys: Option<Vec<DataName>>,
             restoring: Option<String>,
             /// The next deploy starts these images.
             restored: Vec<SavedService>,
@@ -138,6 +143,7 @@ engine! {
             hint: String,
             /// A problem, unless a backup of the project is still running.
             stopped_by_backup: String,
+            details: Details,
         }
     }
 }

@@ -15,6 +15,7 @@ use super::decode::read;
 use super::engine;
 use super::project::LeftOut;
 use super::task::Platform;
+use crate::data_name::DataName;
 use crate::image::reference::Reference;
 
 pub const MANIFEST: &str = "manifest.json";
@@ -116,6 +117,14 @@ pub fn is_directory_name(name: &str) -> bool {
         time.len() == 15
             && [time, number].concat().replacen('t', "", 1).bytes().all(|it| it.is_ascii_digit())
     })
+}
+
+impl SavedData {
+    /// The volume or the path that the archive has.
+    #[must_use]
+    pub fn name(&self) -> DataName {
+        DataName::new(&self.archive.name)
+    }
 }
 
 impl Manifest {

@@ -140,11 +140,12 @@ impl<T: Reflect + Default> Reflect for BTreeMap<String, T> {
 }
 
 /// Implements [`Reflect`] and `Deserialize` for a struct, given its fields with their JSON keys.
+/// With `@reflect`, it implements only the first.
 #[macro_export]
 macro_rules! json_keys {
     (@key $field:ident) => { stringify!($field) };
     (@key $field:ident $key:literal) => { concat!("=", $key) };
-    ($name:ident { $($field:ident $(: $key:literal)? $(as $go:ident)?),* $(,)? }) => {
+    (@reflect $name:ident { $($field:ident $(: $key:literal)? $(as $go:ident)?),* $(,)? }) => {
         const _: () = {
             use $crate::engine::reflect::{Reflect, Shape};
 
@@ -167,18 +168,21 @@ macro_rules! json_keys {
                     None
                 }
             }
-
-            impl<'de> serde::Deserialize<'de> for $name {
-                fn deserialize<D>(from: D) -> ::std::result::Result<Self, D::Error>
-                where
-                    D: serde::Deserializer<'de>,
-                {
-                    let mut value = Self::default();
-                    $crate::engine::decode::read(&mut value, from)?;
-                    Ok(value)
-                }
-            }
         };
+    };
+    ($name:ident { $($fields:tt)* }) => {
+        $crate::json_keys!(@reflect $name { $($fields)* });
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D>(from: D) -> ::std::result::Result<Self, D::Error>
+            where
+                D: serde::Deserializer<'de>,
+            {
+                let mut value = Self::default();
+                $crate::engine::decode::read(&mut value, from)?;
+                Ok(value)
+            }
+        }
     };
 }
 pub use json_keys;

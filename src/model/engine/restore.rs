@@ -1,6 +1,8 @@
 //! Types of `/skep/backup` and `/skep/restore`, which Docker does not have.
 
 use super::engine;
+use crate::data_name::DataName;
+use crate::problem::Details;
 
 /// A response header of `GET /skep/backup`. It is present if no quorum confirmed the state.
 pub const UNCONFIRMED_HEADER: &str = "X-Skep-Unconfirmed";
@@ -23,6 +25,7 @@ engine! {
         omit {
             /// The services that are not held but wait for their data, with the remedies.
             waiting: Vec<String>,
+            details: Details,
         }
     }
 
@@ -34,7 +37,7 @@ engine! {
             address: String,
             was_manager: bool,
             /// The volumes on it that services have claimed.
-            volumes: Vec<String>,
+            volumes: Vec<DataName>,
         }
     }
 
@@ -72,9 +75,9 @@ engine! {
 
     /// A standby that replaces data on a lost node.
     Promotion {
-        always { id: String = "ID", data: Vec<String>, node_id: String = "NodeID", node_name: String }
+        always { id: String = "ID", data: Vec<DataName>, node_id: String = "NodeID", node_name: String }
         omit {
-            excluded: Vec<String>,
+            excluded: Vec<DataName>,
             /// Of the newest restore point, if the copy is on this node.
             time: String,
             /// When the holder shut down, if that copy has all its writes up to then.
@@ -87,6 +90,6 @@ engine! {
     }
 
     StrandedData {
-        always { name: String, services: Vec<String> }
+        always { name: DataName, services: Vec<String> }
     }
 }

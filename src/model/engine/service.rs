@@ -2,6 +2,7 @@
 
 use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
+use crate::problem::Details;
 use crate::service::UpdateState;
 
 engine! {
@@ -23,6 +24,7 @@ engine! {
             job_status: Option<JobStatus>,
             /// Why the service is held or cannot use its data. Docker does not have this field.
             warnings: Vec<String>,
+            details: Details,
         }
     }
 
@@ -162,6 +164,7 @@ engine! {
         omit {
             /// Its container, independent of how it was written.
             normalised_container: Option<super::container_spec::ContainerSpec>,
+            details: Details,
             /// The paths that its image declares as `VOLUME` and that nodes will keep. Only for
             /// a new service, or a changed image or mount.
             image_volumes: Vec<String>,
@@ -174,6 +177,7 @@ engine! {
             #[serde(serialize_with = "super::null_if_empty")]
             warnings: Vec<String>,
         }
+        omit { details: Details }
     }
 }
 

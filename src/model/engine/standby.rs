@@ -4,6 +4,8 @@ use skep_base::time::Span;
 
 use super::engine;
 use super::state::StandbyState;
+use crate::data_name::DataName;
+use crate::problem::Details;
 use crate::standby::{FailureKind, Settings};
 
 engine! {
@@ -11,8 +13,8 @@ engine! {
     Standby {
         always {
             id: String = "ID",
-            name: String,
-            data: Vec<String>,
+            name: DataName,
+            data: Vec<DataName>,
             /// The node on which services use the data.
             holder_id: String = "HolderID",
             holder_name: String,
@@ -27,7 +29,7 @@ engine! {
             /// The standby's node was removed from the swarm.
             node_removed: bool,
             /// The group's data that is not copied.
-            excluded: Vec<String>,
+            excluded: Vec<DataName>,
             /// The copy has every write that is older than this. Absent if that is unknown.
             age: Option<u64>,
             /// Absent until the leader has finished a round.
@@ -59,6 +61,7 @@ engine! {
             error_kind: Option<FailureKind>,
             /// The values of the label `skep.update.point-request` that the leader has handled.
             point_requests: String,
+            details: Details,
         }
     }
 
@@ -91,14 +94,14 @@ engine! {
     /// The body of `POST /skep/standbys`. The leader chooses a node that is not named.
     StandbyRequest {
         omit {
-            name: String,
+            name: DataName,
             node: String,
             settings: StandbySettings,
             /// The group's volumes and bind sources to leave out, and those to copy in any case.
-            exclude: Vec<String>,
-            include: Vec<String>,
+            exclude: Vec<DataName>,
+            include: Vec<DataName>,
             /// Data on the same node whose groups the standby copies too. Needs feature level 12.
-            with: Vec<String>,
+            with: Vec<DataName>,
         }
     }
 
@@ -106,8 +109,8 @@ engine! {
     /// left a swarm.
     DetachedCopy {
         always {
-            name: String,
-            data: Vec<String>,
+            name: DataName,
+            data: Vec<DataName>,
             /// Of the newest restore point.
             time: String,
         }
@@ -151,8 +154,8 @@ impl Standby {
 
     /// Whether it keeps this volume or bind source.
     #[must_use]
-    pub fn covers(&self, name: &str) -> bool {
-        self.data.iter().any(|it| crate::local_data::contains(it, name))
+    pub fn covers(&self, name: &DataName) -> bool {
+        self.data.iter().any(|it| it.contains(name))
     }
 }
 

@@ -6,6 +6,7 @@ use super::state::Membership;
 use super::swarm::Swarm;
 use super::task::GenericResource;
 use super::{Labels, engine};
+use crate::problem::Details;
 
 engine! {
     /// `GET /version`.
@@ -150,6 +151,7 @@ engine! {
             warnings: Vec<String>,
             /// skep's extension: the node that holds the floating IP.
             floating_ip_holder: String = "FloatingIPHolder",
+            details: Details,
         }
     }
 

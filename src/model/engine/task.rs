@@ -6,6 +6,7 @@ use super::container_spec::ContainerSpec;
 use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
+use crate::problem::Details;
 use crate::task::TaskState;
 
 /// With this request header, the lists of services, tasks and nodes, and their logs, show only what the
@@ -54,6 +55,7 @@ engine! {
             pull: Option<PullStatus>,
             /// The task runs although its health check fails. Docker does not have this field.
             unhealthy: bool,
+            details: Details,
         }
     }
 

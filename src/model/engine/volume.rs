@@ -5,7 +5,9 @@ use skep_base::collections::BTreeMap;
 use super::standby::Standby;
 use super::state::CopyNodeState;
 use super::{Labels, engine};
+use crate::data_name::DataName;
 use crate::edits::Edits;
+use crate::problem::Details;
 use crate::volume::NodeVolume;
 use crate::volume_copy::Stamp;
 use crate::volume_move::Phase;
@@ -57,7 +59,7 @@ engine! {
     /// One node's copy of a named volume, or a claimed bind source with its path as the name.
     ClusterVolume {
         always {
-            name: String,
+            name: DataName,
             node_id: String = "NodeID",
             node_name: String,
             node_state: CopyNodeState,
@@ -80,6 +82,7 @@ engine! {
             image_path: String,
             /// Why no task may use this claimed copy, with the remedy.
             problem: String,
+            details: Details,
         }
     }
 
@@ -106,7 +109,7 @@ engine! {
             /// The type of that file system, such as `ext4`.
             file_system: String,
             /// All volumes and bind sources of which the node has a detached standby copy.
-            detached: Vec<String>,
+            detached: Vec<DataName>,
             /// A host path without its symbolic links, if it has any.
             real_path: String,
             /// The stamp that the node stores for a host path, even if the path no longer exists.
@@ -186,20 +189,20 @@ engine! {
 
     /// The body of `POST /skep/bind-claims`. Without a node, it drops the service's claim.
     BindClaim {
-        always { path: String, service: String }
+        always { path: DataName, service: String }
         omit { node_id: String = "NodeID" }
     }
 
     /// The body of `POST /skep/volume-moves`. The leader chooses a node that is not named.
     VolumeMoveRequest {
-        omit { volume: String, from: String, to: String }
+        omit { volume: DataName, from: String, to: String }
     }
 
     /// A move of volumes between two nodes. Only the leader fills in the bytes and `Waiting`.
     VolumeMove {
         always {
             id: u64 = "ID",
-            volumes: Vec<String>,
+            volumes: Vec<DataName>,
             services: Vec<String>,
             from: String,
             to: String,
@@ -214,6 +217,7 @@ engine! {
             starting: String,
             /// Why a task was rejected or has failed on the target.
             task_error: String,
+            details: Details,
         }
     }
 
@@ -226,7 +230,7 @@ engine! {
     /// `GET /skep/volumes`.
     ClusterVolumeList {
         always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
-        omit { binds: Vec<ClusterVolume>, standbys: Vec<Standby> }
+        omit { binds: Vec<ClusterVolume>, standbys: Vec<Standby>, details: Details }
     }
 
     /// The body of `POST /volumes/create`.
@@ -252,8 +256,8 @@ impl ClusterVolume {
 impl DataStamp {
     /// The stamp of `path` among the bind sources that a node reports.
     #[must_use]
-    pub fn find(binds: &[NodeVolume], path: &str) -> Self {
-        let bind = binds.iter().find(|bind| bind.name == path);
+    pub fn find(binds: &[NodeVolume], path: &DataName) -> Self {
+        let bind = binds.iter().find(|bind| bind.name == *path);
         let Stamp { id, generation } = bind.map(|bind| bind.stamp).unwrap_or_default();
         Self { id, generation }
     }

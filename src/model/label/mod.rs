@@ -15,6 +15,7 @@ use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 
 pub use self::typed::{Checksum, Label, NumberedLabels, OneOff, Present, RestoredTag, Value};
+use crate::data_name::DataName;
 use crate::dependency::Dependency;
 use crate::engine::exec::ExecCreate;
 use crate::network::Subnet;
@@ -157,12 +158,12 @@ pub const MOVES: Label<u64> = Label::new("skep.data.moves");
 pub const FAILOVER_AFTER: Label<Span> = Label::new("skep.standby.failover-after");
 
 /// On services: the mounts with `x-skep.standby: false`.
-pub const STANDBY_EXCLUDED: NumberedLabels = NumberedLabels { prefix: "skep.standby.exclude." };
+pub const STANDBY_EXCLUDED: NumberedLabels<DataName> = NumberedLabels::new("skep.standby.exclude.");
 
-pub(crate) const DATA_BINDS: NumberedLabels = NumberedLabels { prefix: "skep.data.bind." };
-pub(crate) const DATA_GROUP: NumberedLabels = NumberedLabels { prefix: "skep.data.group." };
-pub(crate) const DATA_CONSTRAINTS: NumberedLabels =
-    NumberedLabels { prefix: "skep.data.constraint." };
+pub(crate) const DATA_BINDS: NumberedLabels<DataName> = NumberedLabels::new("skep.data.bind.");
+pub(crate) const DATA_GROUP: NumberedLabels<DataName> = NumberedLabels::new("skep.data.group.");
+pub(crate) const DATA_CONSTRAINTS: NumberedLabels<String> =
+    NumberedLabels::new("skep.data.constraint.");
 
 /// The labels of a service that the plan of its data has set.
 #[must_use]

@@ -89,22 +89,28 @@ impl<T: Value> Label<T> {
     }
 }
 
-/// A list of texts, stored as one label for each item. The labels end with the item's number.
+/// A list that is stored as one label for each item. The labels end with the item's number.
 #[derive(Debug)]
-pub struct NumberedLabels {
-    pub(super) prefix: &'static str,
+pub struct NumberedLabels<T> {
+    prefix: &'static str,
+    item: PhantomData<fn() -> T>,
 }
 
-impl NumberedLabels {
-    pub fn get<'a>(&self, labels: &'a Labels) -> impl Iterator<Item = &'a String> + use<'a> {
-        let prefix = self.prefix;
-        labels.iter().filter(move |(key, _)| key.starts_with(prefix)).map(|(_, item)| item)
+impl<T: From<String> + fmt::Display> NumberedLabels<T> {
+    pub(super) const fn new(prefix: &'static str) -> Self {
+        Self { prefix, item: PhantomData }
+    }
+
+    #[must_use]
+    pub fn get(&self, labels: &Labels) -> Vec<T> {
+        let entries = labels.iter().filter(|(key, _)| key.starts_with(self.prefix));
+        entries.map(|(_, text)| T::from(text.clone())).collect()
     }
 
     /// Adds the items to labels that have none yet.
-    pub fn add<'a>(&self, labels: &mut Labels, items: impl IntoIterator<Item = &'a String>) {
-        for (number, item) in items.into_iter().enumerate() {
-            labels.insert(format!("{}{number}", self.prefix), item.clone());
+    pub fn add(&self, labels: &mut Labels, items: &[T]) {
+        for (number, item) in items.iter().enumerate() {
+            labels.insert(format!("{}{number}", self.prefix), item.to_string());
         }
     }
 }

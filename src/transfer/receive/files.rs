@@ -143,11 +143,14 @@ impl Files {
         if self.verify {
             let bytes = self.buffer.read(&target.file, offset, length);
             if chunk_hash(&block_hashes(bytes.map_err(|error| target.error(&error))?)) != hash {
-                return Err(PassError::Failed(format!(
-                    "the copy of {:?} differs from the original: a process is still writing to \
+                return Err(PassError::Failed(
+                    format!(
+                        "the copy of {:?} differs from the original: a process is still writing to \
                      the volume, or a disk is faulty",
-                    target.path
-                )));
+                        target.path
+                    )
+                    .into(),
+                ));
             }
         }
         target.release_cache(offset..offset + u64::from(length));

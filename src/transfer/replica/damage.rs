@@ -36,9 +36,12 @@ const LOGGED_MAX: usize = 1_000;
 const DAMAGED: &str = "the standby copy is damaged (--allow-damaged uses it anyway)";
 
 pub(super) fn lost_log() -> PassError {
-    PassError::Failed(format!(
-        "{DAMAGED}: it has lost an undo log, so its files may be from two different rounds"
-    ))
+    PassError::Failed(
+        format!(
+            "{DAMAGED}: it has lost an undo log, so its files may be from two different rounds"
+        )
+        .into(),
+    )
 }
 
 impl Replica {
@@ -92,7 +95,7 @@ impl Replica {
             ));
         }
         let (files, directory) = (files.join(", "), self.directory.join("data"));
-        PassError::Failed(format!("{DAMAGED}: {files}; what is left is in {directory:?}"))
+        PassError::Failed(format!("{DAMAGED}: {files}; what is left is in {directory:?}").into())
     }
 
     /// Makes what is left of the files the newest point.

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use skep_base::collections::BTreeSet;
 use skep_base::io_error::ignore_not_found;
+use skep_model::data_name::DataName;
 use skep_model::restore_point::POINTS_MAX;
 
 use super::{Members, Memory, Replica, State, create_dir};
@@ -87,7 +88,7 @@ impl Replica {
             || self.is_complete()
             || self.received_history(empty.id)?.is_some()
         {
-            return Err(PassError::Failed("the node already has a history".to_owned()));
+            return Err(PassError::Failed("the node already has a history".into()));
         }
         self.clear()?;
         create_dir(&self.directory).map_err(self.failed())?;
@@ -153,7 +154,7 @@ impl Replica {
 }
 
 impl State {
-    fn former_members(&self) -> Vec<String> {
+    fn former_members(&self) -> Vec<DataName> {
         let all = BTreeSet::from_iter(self.points.iter().flat_map(|it| &it.data).cloned());
         all.into_iter().filter(|it| !self.members.contains_key(it)).collect()
     }

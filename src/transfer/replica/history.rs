@@ -1,9 +1,10 @@
 //! Thins the restore points of a copy, and leads back to one of them.
 
 use skep_base::collections::BTreeMap;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::restore_point::{self, Point, Removal};
 use skep_model::standby::Round;
-use skep_model::volume::is_bind;
 use skep_os::tree::remove_tree;
 
 use super::{Replica, State};
@@ -19,14 +20,15 @@ impl Replica {
         let found = self.state.points.iter().find(|it| it.number == number);
         found.ok_or_else(|| {
             PassError::Failed(
-                "the restore point no longer exists: see 'skep volume history VOLUME'".to_owned(),
+                Problem::new("the restore point no longer exists")
+                    .mention("see", "skep volume history VOLUME"),
             )
         })
     }
 
     /// Emits the changes that lead the members of an earlier point back to it from the newest one.
     pub fn rewind(&self, to: &Point, sink: &mut dyn Sink) -> Result<(), PassError> {
-        let keys = Vec::from_iter(to.data.iter().map(|it| Tree::key(it)));
+        let keys = Vec::from_iter(to.data.iter().map(Tree::key));
         let is_member = |key: &[u8]| keys.iter().any(|it| it.as_bytes() == key);
         let sink = &mut RootFilter::new(sink, &is_member);
         let mut later = self.state.points.iter().rev().filter(|it| it.number >= to.number);
@@ -70,7 +72,7 @@ impl Replica {
             former.extend(names.map(|it| (it.clone(), point.ended)));
         }
         for (name, ended) in former {
-            let is_large = is_bind(&name)
+            let is_large = name.is_bind()
                 && before.members.contains_key(&name)
                 && self.tree(std::slice::from_ref(&name)).size()?.bytes > round.history_bytes;
             if is_large || round.started.0.saturating_sub(ended.0) > FORMER_MEMBER_AGE_MAX {
@@ -108,11 +110,10 @@ impl Replica {
     }
 
     /// Deletes the logs and the files that neither a point nor one of `wanted` needs.
-    pub(super) fn remove_unused(&self, wanted: &[String]) -> std::io::Result<()> {
+    pub(super) fn remove_unused(&self, wanted: &[DataName]) -> std::io::Result<()> {
         let points = &self.state.points;
         let logs: Vec<_> = points.iter().map(|it| it.number.to_string()).collect();
-        let members =
-            points.iter().flat_map(|it| &it.data).chain(wanted).map(|it| Tree::key(it)).collect();
+        let members = points.iter().flat_map(|it| &it.data).chain(wanted).map(Tree::key).collect();
         for (directory, used) in [("undo", logs), ("data", members)] {
             for entry in std::fs::read_dir(self.directory.join(directory)).into_iter().flatten() {
                 let path = entry?.path();

@@ -26,10 +26,11 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::restore_point::{self, Point, Reason};
 use skep_model::service::Labels;
 use skep_model::standby::{FailureKind, ReportedCopy, Round, Size, Summary};
-use skep_model::volume::is_bind;
 use skep_model::volume_copy::Stamp;
 use skep_os::disk::state_file;
 use skep_os::tree::remove_tree;
@@ -55,13 +56,13 @@ pub struct Member {
     pub stamp: Stamp,
 }
 
-pub type Members = BTreeMap<String, Member>;
+pub type Members = BTreeMap<DataName, Member>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The standby whose round has ended last.
     pub id: u64,
-    pub name: String,
+    pub name: DataName,
     /// This node's ID at that time. It changes when the node leaves its swarm.
     pub node: Option<NodeId>,
     pub(super) holder: Option<NodeId>,
@@ -81,7 +82,7 @@ pub struct State {
 pub struct Memory {
     token: u64,
     /// The token is void if the newest point or the names are no longer these.
-    context: (Option<u64>, Vec<String>),
+    context: (Option<u64>, Vec<DataName>),
     source_clock: u64,
     size: Size,
     /// When to check [`Self::size`] against the disk again.
@@ -125,7 +126,7 @@ impl Replica {
                     log_chain!(error, error, "a standby copy has lost its restore points");
                     Some(State { is_damaged: true, ..State::default() })
                 }
-                result => result.map_err(|error| PassError::Failed(error_chain::format(&error)))?,
+                result => result.map_err(|error| PassError::Failed(Problem::from_error(&error)))?,
             };
         Ok(Self { directory, state: state.unwrap_or_default() })
     }
@@ -141,11 +142,11 @@ impl Replica {
     }
 
     /// The directory that holds `_data`.
-    pub fn member_dir(&self, name: &str) -> PathBuf {
+    pub fn member_dir(&self, name: &DataName) -> PathBuf {
         self.directory.join("data").join(Tree::key(name))
     }
 
-    pub fn tree(&self, names: &[String]) -> Tree {
+    pub fn tree(&self, names: &[DataName]) -> Tree {
         names.iter().fold(Tree::default(), |tree, name| {
             tree.with(name, self.member_dir(name).join("_data"))
         })
@@ -176,7 +177,7 @@ impl Replica {
         }
         if expects_copy && self.newest().is_none() {
             let reason = "files of the copy were deleted or damaged, so all data is copied again";
-            return Err(PassError::FailedWith(FailureKind::LostCopy, reason.to_owned()));
+            return Err(PassError::FailedWith(FailureKind::LostCopy, reason.into()));
         }
         let is_same_source = !is_rewound && self.state.holder == Some(round.holder);
         let kept = if is_same_source { self.kept_members(&members) } else { Vec::new() };
@@ -224,7 +225,7 @@ impl Replica {
     }
 
     /// Whether the numbers of files and bytes on the disk are those that the rounds have left.
-    fn has_all_files(&self, names: &[String], memory: &mut Memory) -> bool {
+    fn has_all_files(&self, names: &[DataName], memory: &mut Memory) -> bool {
         let start = Instant::now();
         // The first copy does not keep its size up to date.
         if self.newest().is_none() || memory.next_count.is_some_and(|due| start < due) {
@@ -236,10 +237,10 @@ impl Replica {
     }
 
     /// The members of the last round that are still the same data on the holder.
-    fn kept_members(&self, members: &Members) -> Vec<String> {
-        let is_kept = |(name, old): &(&String, &Member)| {
+    fn kept_members(&self, members: &Members) -> Vec<DataName> {
+        let is_kept = |(name, old): &(&DataName, &Member)| {
             // A bind source gets its first stamp without being replaced.
-            let has_id = old.stamp.id != 0 || !is_bind(name);
+            let has_id = old.stamp.id != 0 || !name.is_bind();
             members.get(*name).is_some_and(|new| !has_id || new.stamp.id == old.stamp.id)
         };
         self.state.members.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
@@ -267,7 +268,7 @@ impl Replica {
             channel,
         )?;
         if summary.is_some_and(|it| it.size != *size) {
-            return Err(PassError::Failed("the standby copy has lost files".to_owned()));
+            return Err(PassError::Failed("the standby copy has lost files".into()));
         }
         Ok(summary)
     }
@@ -275,8 +276,8 @@ impl Replica {
     /// Undoes an unfinished round. Fails unless the files are then those of the newest point.
     pub fn require_complete(&self) -> Result<&Point, PassError> {
         let newest = self.state.points.last().filter(|_| self.state.promotion.is_none());
-        let point = newest
-            .ok_or_else(|| PassError::Failed("the standby has no complete copy".to_owned()))?;
+        let point =
+            newest.ok_or_else(|| PassError::Failed("the standby has no complete copy".into()))?;
         self.roll_back(self.intact_log()?.ok_or_else(damage::lost_log)?)?;
         let found = self.tree(&point.data).size()?;
         if found != self.state.summary.size {
@@ -307,7 +308,7 @@ impl Replica {
     }
 
     /// Brings the copy to its newest point, or else makes it an incomplete one.
-    fn prepare_comparison(&mut self, names: &[String]) -> Result<(), PassError> {
+    fn prepare_comparison(&mut self, names: &[DataName]) -> Result<(), PassError> {
         if self.state.promotion.is_some() {
             self.clear()?;
         }

@@ -9,8 +9,9 @@ use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::time::Wall;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Round};
-use skep_model::volume::argument;
 use skep_os::disk::state_file;
 
 use super::{Members, Replica};
@@ -25,12 +26,12 @@ const VERSION: u16 = 1;
 struct StoredOrigin {
     holder: Option<NodeId>,
     /// The generation and the counter of each member.
-    members: BTreeMap<String, (u64, u64)>,
+    members: BTreeMap<DataName, (u64, u64)>,
     /// When the holder ran its last round before a shutdown, unless it has begun one since.
     shutdown: Option<Wall>,
 }
 
-fn count_of(counts: &Counts, name: &str) -> u64 {
+fn count_of(counts: &Counts, name: &DataName) -> u64 {
     counts.get(Tree::key(name).as_bytes()).copied().unwrap_or(0)
 }
 
@@ -57,7 +58,7 @@ impl Replica {
         for (name, member) in members.iter().filter(|it| it.1.stamp.id != 0) {
             match stored.members.get(name).filter(|it| count_of(counts, name) < it.1) {
                 Some((generation, _)) if member.stamp.generation > *generation => is_chosen = true,
-                Some(_) => older.push(name.as_str()),
+                Some(_) => older.push(name),
                 None => {}
             }
         }
@@ -81,15 +82,18 @@ impl Replica {
     }
 
     /// The leader replaces the holder's ID with its name.
-    fn explain(&self, holder: NodeId, older: &[&str]) -> String {
-        let release = |name: &&str| format!("skep volume release --to {holder} {}", argument(name));
-        format!(
+    fn explain(&self, holder: NodeId, older: &[&DataName]) -> Problem {
+        let release =
+            |name: &&DataName| format!("skep volume release --to {holder} {}", name.argument());
+        let promote = format!("skep volume promote {}", self.state.name.argument());
+        let release_all = Vec::from_iter(older.iter().map(release)).join(" && ");
+        Problem::new(format!(
             "the copy is newer than the disk of {holder}, as after a card image was restored, so it \
-             gets no rounds. To continue from the copy, run 'skep volume promote {}'. To keep the \
-             files on {holder} instead, run '{}'",
-            argument(&self.state.name),
-            Vec::from_iter(older.iter().map(release)).join(" && ")
-        )
+             gets no rounds"
+        ))
+        .separated_by(". ")
+        .mention("To continue from the copy, run", promote)
+        .mention(format!(". To keep the files on {holder} instead, run"), release_all)
     }
 
     fn read_origin(&self) -> StoredOrigin {
@@ -121,8 +125,8 @@ mod tests {
     #[test]
     fn formats_are_stable() {
         let hex = |bytes: Vec<u8>| String::from_iter(bytes.iter().map(|it| format!("{it:02x}")));
-        let counts = Counts::from([(Tree::key("data").into_bytes(), 300)]);
-        let members = [("data".to_owned(), (2, 300))].into();
+        let counts = Counts::from([(Tree::key(&"data".into()).into_bytes(), 300)]);
+        let members = [("data".into(), (2, 300))].into();
         let stored =
             StoredOrigin { holder: Some(NodeId::new(2)), members, shutdown: Some(Wall(9)) };
         let lines = [

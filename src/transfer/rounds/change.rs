@@ -121,7 +121,7 @@ pub(super) fn replay(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), Pa
 }
 
 fn replay_frames(input: &mut dyn Read, sink: &mut dyn Sink) -> Result<(), PassError> {
-    let unreadable = || PassError::Failed("cannot read the stored changes".to_owned());
+    let unreadable = || PassError::Failed("cannot read the stored changes".into());
     let mut reader = FrameReader::new(input);
     loop {
         match reader.read() {

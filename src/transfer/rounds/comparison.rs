@@ -73,7 +73,7 @@ pub fn send(
 pub(crate) fn receive(tree: &Tree, token: u64, channel: &mut Channel<'_>) -> Result<(), PassError> {
     let begin = Begin::receive(channel)?;
     if !begin.continues(token) {
-        return Err(PassError::Busy("the comparison has to wait for a round".to_owned()));
+        return Err(PassError::Busy("the comparison has to wait for a round".into()));
     }
     channel.send(&Message::Accept)?;
     loop {

@@ -16,6 +16,7 @@
 use std::cell::RefCell;
 
 use serde::{Deserialize, Serialize};
+use skep_model::data_name::DataName;
 use skep_model::standby::{Method, Summary};
 
 use super::change::Discard;
@@ -155,7 +156,7 @@ impl Begin {
     pub(crate) fn list(
         &self,
         tree: Tree,
-        listed: &[String],
+        listed: &[DataName],
         source_clock: u64,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
@@ -165,7 +166,7 @@ impl Begin {
         index.send(channel)
     }
 
-    fn read_index(&self, mut tree: Tree, listed: &[String]) -> Result<Index, PassError> {
+    fn read_index(&self, mut tree: Tree, listed: &[DataName]) -> Result<Index, PassError> {
         tree.roots.retain(|root| !matches!(root.locate().and_then(|it| it.open()), Ok(None)));
         let mut index = Index {
             seed: self.seed,

@@ -127,7 +127,9 @@ fn visit_content(entries: &mut [Entry], seed: u64, visitor: &mut dyn FnMut(u64, 
 /// A number other than 0.
 pub(super) fn random() -> Result<u64, PassError> {
     let number = getrandom::u64().map(|it| it.max(1));
-    number.map_err(|error| PassError::Failed(format!("cannot generate a random number: {error}")))
+    number.map_err(|error| {
+        PassError::Failed(format!("cannot generate a random number: {error}").into())
+    })
 }
 
 fn send_entries(entries: &[Entry], channel: &mut Channel<'_>) -> Result<(), PassError> {

@@ -37,6 +37,7 @@ use std::time::{Duration, Instant};
 
 use skep_base::time::Span;
 use skep_model::lease::format_span;
+use skep_model::problem::Problem;
 use skep_model::standby::{DEFAULT_PAUSE_MAX, PAUSE_SECS_MAX, SHORT_PAUSE, Summary};
 
 pub use self::apply::Applier;
@@ -160,7 +161,7 @@ impl Source<'_> {
             spool.drain(sink)?;
         }
         pass?.inspect(|it| it.add_to(&mut summary));
-        paused.map(|()| summary).map_err(|it| RoundError::Suspended(PassError::Failed(it)))
+        paused.map(|()| summary).map_err(|it| RoundError::Suspended(PassError::Failed(it.into())))
     }
 
     /// Refuses a pause that cannot finish, and names a remedy.
@@ -180,19 +181,22 @@ impl Source<'_> {
             "to check all files".to_owned()
         };
         let fallback = index.hints.method().fallback_reason();
-        let remedy = match (estimate * 3 / 2).as_secs() + 1 {
-            seconds @ ..=PAUSE_SECS_MAX => format!("set {PAUSE_SETTING} to {seconds}s"),
-            _ if fallback.is_some() => {
-                "this data needs the write hint (see 'skep help standby')".to_owned()
+        let duration = Span::from_millis(u64::try_from(estimate.as_millis()).unwrap_or(0));
+        let problem =
+            Problem::new(format!("a pause would take about {}, {cause}", format_span(duration)));
+        let mut problem = match (estimate * 3 / 2).as_secs() + 1 {
+            seconds @ ..=PAUSE_SECS_MAX => {
+                problem.suffixed(&format!(": set {PAUSE_SETTING} to {seconds}s"))
             }
-            _ => "no limit allows that, so move the data to a faster disk".to_owned(),
+            _ if fallback.is_some() => problem
+                .mention("this data needs the write hint (see", "skep help standby")
+                .advise(")"),
+            _ => problem.suffixed(": no limit allows that, so move the data to a faster disk"),
         };
-        let fallback = fallback.map(|it| format!("; whole files are read because {it}"));
-        Err(RoundError::Suspended(PassError::Failed(format!(
-            "a pause would take about {}, {cause}: {remedy}{}",
-            format_span(Span::from_millis(u64::try_from(estimate.as_millis()).unwrap_or(0))),
-            fallback.unwrap_or_default()
-        ))))
+        if let Some(reason) = fallback {
+            problem = problem.suffixed(&format!("; whole files are read because {reason}"));
+        }
+        Err(RoundError::Suspended(PassError::Failed(problem)))
     }
 }
 
@@ -215,7 +219,8 @@ mod tests {
         let name = format!("skep-clock-step-{}", std::process::id());
         let path = std::env::current_exe().unwrap().with_file_name(name);
         std::fs::write(&path, "row").unwrap();
-        let (tree, mut index) = (Tree::default().with("data", path.clone()), Index::default());
+        let (tree, mut index) =
+            (Tree::default().with(&"data".into(), path.clone()), Index::default());
         std::thread::sleep(Duration::from_millis(40));
         let are_clean = [0, 0, 3_600_000_000, 0, -500_000].map(|step| {
             index.clock_offset += step;

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use nix::libc::{O_NOATIME, O_NOFOLLOW, O_PATH};
 use skep_archive::{descriptor_path, open_child_on_same_mount};
 use skep_base::io_error::if_exists;
+use skep_model::data_name::DataName;
 use skep_model::standby::Size;
 use skep_model::volume_copy::Stamp;
 
@@ -32,7 +33,7 @@ pub struct Tree {
 #[derive(Clone, Debug)]
 pub(super) struct Root {
     pub(super) key: Vec<u8>,
-    name: String,
+    name: DataName,
     path: PathBuf,
 }
 
@@ -49,21 +50,22 @@ pub(crate) type Visitor<'a> =
 
 impl Tree {
     /// A file name that stands for a volume or bind source. Stored data depends on it.
-    pub fn key(name: &str) -> String {
+    pub fn key(name: &DataName) -> String {
         format!("{:016x}", Stamp::of_move(0, name).id)
     }
 
     /// Adds the volume or bind source `name`, whose files are at `path`.
     #[must_use]
-    pub fn with(mut self, name: &str, path: PathBuf) -> Self {
-        self.roots.push(Root { key: Self::key(name).into_bytes(), name: name.to_owned(), path });
+    pub fn with(mut self, name: &DataName, path: PathBuf) -> Self {
+        self.roots.push(Root { key: Self::key(name).into_bytes(), name: name.clone(), path });
         self
     }
 
     /// A path as the user knows it.
     pub fn display(&self, path: &[u8]) -> String {
-        let named =
-            |root: &Root| Some([root.name.as_bytes(), path.strip_prefix(&*root.key)?].concat());
+        let named = |root: &Root| {
+            Some([root.name.as_str().as_bytes(), path.strip_prefix(&*root.key)?].concat())
+        };
         String::from_utf8_lossy(&self.roots.iter().find_map(named).unwrap_or_default()).into_owned()
     }
 
@@ -141,7 +143,7 @@ impl Tree {
                 } else {
                     return Ok(());
                 };
-                Err(PassError::Failed(reason.to_owned()))
+                Err(PassError::Failed(reason.into()))
             })
         })
     }

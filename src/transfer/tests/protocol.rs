@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Wall};
+use skep_model::data_name::DataName;
 use skep_model::restore_point::{Point, Reason};
 use skep_model::standby::{NodeAction, NodeRequest, Round, Size, Summary};
 
@@ -123,7 +124,7 @@ fn the_messages_have_golden_bytes() {
 #[test]
 fn rounds_and_standby_copies_have_golden_bytes() {
     let (holder, data, path) =
-        (NodeId::new(1), vec!["db".to_owned()], Tree::key("db").into_bytes());
+        (NodeId::new(1), vec!["db".into()], Tree::key(&"db".into()).into_bytes());
     let summary = Summary {
         source_clock: 1,
         captured_after: Span(2),
@@ -232,7 +233,7 @@ fn the_messages_of_a_comparison_keep_their_encoding() {
     assert_eq!(postcard::to_stdvec(&actions).unwrap(), [16, 7, 17]);
 }
 
-fn standby_requests(holder: NodeId, data: &[String]) -> [Message; 9] {
+fn standby_requests(holder: NodeId, data: &[DataName]) -> [Message; 9] {
     use NodeAction::*;
     let round = Round {
         holder,

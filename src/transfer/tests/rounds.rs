@@ -94,7 +94,7 @@ impl Pair {
         };
         let reception = Reception { id: 1, round, expects_copy: self.expects_copy };
         let (tree, mut replica) =
-            (Tree::default().with(self.name, self.trees.source.clone()), self.replica());
+            (Tree::default().with(&self.name.into(), self.trees.source.clone()), self.replica());
         let source = Source {
             tree: &tree,
             while_paused,
@@ -105,7 +105,7 @@ impl Pair {
         let (memory, reserve, name) = (&mut self.memory, self.reserve, self.name);
         std::thread::scope(|scope| {
             let receiver = scope.spawn(move || {
-                let members = Members::from([(name.to_owned(), <_>::default())]);
+                let members = Members::from([(name.into(), <_>::default())]);
                 replica.receive(
                     reception,
                     members,
@@ -124,7 +124,7 @@ impl Pair {
             let mut channel = Channel::new(&mut input, &mut wire);
             channel.compressor = round.is_compact.then(|| Compressor::new(1));
             let sent = exchange::send(source, &mut self.index, &mut channel, &|| {
-                if self.may_commit { Ok(()) } else { Err(PassError::Busy(String::new())) }
+                if self.may_commit { Ok(()) } else { Err(PassError::Busy("".into())) }
             });
             drop(channel);
             self.sent = wire.bytes.len();
@@ -147,7 +147,7 @@ impl Pair {
 
     /// Runs the shortest slice of a comparison, which is one query.
     pub(super) fn slice(&mut self) {
-        let tree = Tree::default().with(self.name, self.trees.source.clone());
+        let tree = Tree::default().with(&self.name.into(), self.trees.source.clone());
         let (replica, memory) = (self.replica(), &self.memory);
         let (sending, receiving) = UnixStream::pair().unwrap();
         std::thread::scope(|scope| {
@@ -184,9 +184,9 @@ impl Pair {
     /// Applies the history twice, as after a crash.
     pub(super) fn restored(&self, number: u64) -> Vec<(PathBuf, String)> {
         let (replica, path) = (self.replica(), self.trees.base.join("restored"));
-        let tree = Tree::default().with(NAME, path.clone());
+        let tree = Tree::default().with(&NAME.into(), path.clone());
         remove_tree(&path).unwrap();
-        rounds::copy(&replica.tree(&[NAME.to_owned()]), &mut Applier::for_replay(&tree)).unwrap();
+        rounds::copy(&replica.tree(&[NAME.into()]), &mut Applier::for_replay(&tree)).unwrap();
         for _ in 0..1 + number % 2 {
             replica
                 .rewind(replica.point(number).unwrap(), &mut Applier::for_replay(&tree))
@@ -197,7 +197,7 @@ impl Pair {
     }
 
     pub(super) fn copied(&self, name: &str) -> PathBuf {
-        self.replica().member_dir(NAME).join("_data").join(name)
+        self.replica().member_dir(&NAME.into()).join("_data").join(name)
     }
 }
 
@@ -371,12 +371,14 @@ fn a_damaged_log_or_copy_is_refused_and_the_next_comparison_repairs_the_copy() {
 fn a_sender_cannot_write_outside_the_copy() {
     let trees = Trees::new("rounds-escape");
     std::os::unix::fs::symlink(&trees.outside, trees.target.join("link")).unwrap();
-    let (tree, disk) =
-        (Tree::default().with(NAME, trees.target.clone()), File::open(&trees.base).unwrap());
+    let (tree, disk) = (
+        Tree::default().with(&NAME.into(), trees.target.clone()),
+        File::open(&trees.base).unwrap(),
+    );
     let link = || FileKind::Symlink { target: b"/".to_vec() };
     for rest in ["/../outside/a", "/link/a", "//a", "x", ""] {
         let change = Change::Put {
-            path: (Tree::key(NAME) + rest).into(),
+            path: (Tree::key(&NAME.into()) + rest).into(),
             kind: link(),
             metadata: Metadata::default(),
         };
@@ -464,7 +466,7 @@ fn a_restore_does_not_change_a_hard_link_outside_the_data() {
     }
     let (replica, outside) = (pair.replica(), pair.trees.base.join("link"));
     fs::hard_link(pair.copied("db"), &outside).unwrap();
-    let tree = replica.tree(&[NAME.to_owned()]);
+    let tree = replica.tree(&[NAME.into()]);
     replica.rewind(replica.point(1).unwrap(), &mut Applier::for_replay(&tree)).unwrap();
     let [inside, outside] = [pair.copied("db"), outside].map(|it| fs::read(it).unwrap());
     assert_eq!((inside[0], inside[20_000], outside[0]), (1, 7, 2));
@@ -484,7 +486,7 @@ fn a_former_member_leaves_the_copy_when_it_is_old_or_a_large_bind_source() {
         assert_eq!(pair.round().is_ok(), is_committed);
         (pair.name, pair.may_commit) = (NAME, is_committed);
         assert_eq!(pair.round().is_ok(), is_committed);
-        let files = pair.replica().member_dir(name);
+        let files = pair.replica().member_dir(&name.into());
         assert_eq!(files.exists(), stays, "{name}");
         (pair.seconds, pair.may_commit) = (8 * 24 * 3_600, true);
         pair.round().unwrap();

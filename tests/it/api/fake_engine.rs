@@ -37,6 +37,7 @@ use skep_logic::volume_moves::io::Progress;
 use skep_logic::worker::{Container, Containers, LocalCommand};
 use skep_logic::worker_protocol::Assignments;
 use skep_logic::worker_protocol::Report;
+use skep_model::data_name::DataName;
 use skep_model::engine::diagnosis::Warning;
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::image::platform::Platform as ImagePlatform;
@@ -349,20 +350,24 @@ impl Volumes for FakeEngine {
         Ok(self.volumes.lock().unwrap().values().cloned().collect())
     }
 
-    fn unused_volumes(&self) -> Result<BTreeSet<String>, HostError> {
-        Ok(self.volumes.lock().unwrap().keys().cloned().collect())
+    fn unused_volumes(&self) -> Result<BTreeSet<DataName>, HostError> {
+        Ok(self.volumes.lock().unwrap().keys().map(DataName::new).collect())
     }
 
-    fn query_volumes(&self, _names: BTreeSet<String>) -> Result<BTreeSet<String>, RequestError> {
+    fn query_volumes(
+        &self,
+        _names: BTreeSet<DataName>,
+    ) -> Result<BTreeSet<DataName>, RequestError> {
         panic!("the fake engine is never a worker")
     }
 
     fn volume_create(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &BTreeMap<String, String>,
         options: &BTreeMap<String, String>,
     ) -> Result<Volume, HostError> {
+        let name = name.as_str();
         let volume = Volume {
             name: name.to_owned(),
             labels: labels.clone(),
@@ -374,8 +379,8 @@ impl Volumes for FakeEngine {
         Ok(volumes.entry(name.to_owned()).or_insert(volume).clone())
     }
 
-    fn volume_remove(&self, name: &str, _even_if_frozen: bool) -> Result<u64, HostError> {
-        self.volumes.lock().unwrap().remove(name).unwrap();
+    fn volume_remove(&self, name: &DataName, _even_if_frozen: bool) -> Result<u64, HostError> {
+        self.volumes.lock().unwrap().remove(name.as_str()).unwrap();
         Ok(0)
     }
 
@@ -387,10 +392,7 @@ impl Volumes for FakeEngine {
 }
 
 fn no_runtime() -> HostError {
-    HostError {
-        kind: ErrorKind::Internal,
-        message: "the fake engine runs no containers".to_owned(),
-    }
+    HostError { kind: ErrorKind::Internal, problem: "the fake engine runs no containers".into() }
 }
 
 impl State {

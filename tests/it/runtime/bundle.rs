@@ -167,7 +167,7 @@ fn mounts_of_every_kind() {
     let names: Vec<String> =
         fixture.volumes.list().unwrap().into_iter().map(|volume| volume.name).collect();
     let anonymous = Volumes::anonymous_name(task(1), "/v2");
-    assert_eq!(names, [anonymous, "vol".to_owned()]);
+    assert_eq!(names, [anonymous.as_str(), "vol"]);
     fixture.runtime().remove(task(1)).unwrap();
     assert_eq!(fixture.volumes.list().unwrap().len(), 1, "the anonymous volume is removed");
     // The second user sees what the first one wrote, not the image's.
@@ -175,7 +175,7 @@ fn mounts_of_every_kind() {
     inputs.container.mounts = vec![mount("/v", true, volume("vol"))];
     assert_eq!(fixture.output(task(2), &inputs), "changed\n");
     // An exited container does not block the removal.
-    fixture.volumes.remove("vol", fixture.runtime()).unwrap();
+    fixture.volumes.remove(&"vol".into(), fixture.runtime()).unwrap();
     assert_eq!(fixture.volumes.list().unwrap(), []);
     fixture.runtime().remove(task(2)).unwrap();
 }
@@ -186,7 +186,7 @@ fn volume_on_a_separate_file_system_is_populated() {
     let mut inputs = fixture.shell("cat /data/file; ls /data");
     inputs.container.mounts = vec![mount("/data", false, volume("own"))];
     let mountpoint =
-        fixture.volumes.create("own", &Labels::new(), &Labels::new()).unwrap().mountpoint;
+        fixture.volumes.create(&"own".into(), &Labels::new(), &Labels::new()).unwrap().mountpoint;
     let (tmpfs, flags) = (Some("tmpfs"), nix::mount::MsFlags::empty());
     nix::mount::mount(tmpfs, &mountpoint, tmpfs, flags, None::<&str>).unwrap();
     let text = fixture.output(task(1), &inputs);

@@ -47,7 +47,7 @@ fn tasks_share_one_tmpfs_until_the_last_one_ends() {
     assert!(text.contains("noexec") && text.contains("size=1024k"), "{text}");
     fixture.runtime().clean(task(2)).unwrap();
     assert_eq!(mounts_of_volume(&fixture), 1);
-    let mountpoint = fixture.volumes.get("vol").unwrap().mountpoint;
+    let mountpoint = fixture.volumes.get(&"vol".into()).unwrap().mountpoint;
     assert_eq!(fs::read_to_string(mountpoint.join("file")).unwrap(), "first\n");
     fixture.runtime().clean(task(1)).unwrap();
     assert_eq!(mounts_of_volume(&fixture), 0);
@@ -68,7 +68,7 @@ fn a_bind_volume_needs_its_device_and_leaves_its_data() {
     fs::create_dir(&device).unwrap();
     fixture.output(task(1), &inputs);
     // The exited container does not hold the volume.
-    assert_eq!(fixture.volumes.remove("vol", fixture.runtime()).unwrap(), 0);
+    assert_eq!(fixture.volumes.remove(&"vol".into(), fixture.runtime()).unwrap(), 0);
     assert_eq!(fs::read_to_string(device.join("new")).unwrap(), "kept\n");
     assert_eq!(fs::read_to_string(device.join("file")).unwrap(), "from the image\n");
 }
@@ -164,7 +164,7 @@ fn a_writable_mount_creates_its_subpath_with_the_owner_of_the_image() {
     inputs.container.mounts =
         vec![subpath_mount("one/two", "/view", true), subpath_mount("one/two", "/data", false)];
     assert_eq!(fixture.output(task(1), &inputs), "written\n");
-    let volume = fixture.volumes.get("vol").unwrap().mountpoint;
+    let volume = fixture.volumes.get(&"vol".into()).unwrap().mountpoint;
     assert!(volume.join("one/two/new").is_file());
 
     for (mount, expected) in [
@@ -193,7 +193,7 @@ fn a_subpath_is_created_after_the_fill_and_inside_the_volume() {
     let error = fixture.launch(task(1), &inputs).unwrap_err().to_string();
     assert!(error.contains("symbolic links"), "the fill has added the link: {error}");
     assert_eq!(fixture.output(task(2), &inputs), "from the image\n");
-    let volume = fixture.volumes.get("vol").unwrap().mountpoint;
+    let volume = fixture.volumes.get(&"vol".into()).unwrap().mountpoint;
     assert!(volume.join(outside.strip_prefix("/").unwrap()).join("one/new").is_file());
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
 }

@@ -7,6 +7,7 @@
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
+use skep_model::data_name::DataName;
 
 use super::data_user::VOLUMES;
 use super::runtime::SimRuntime;
@@ -93,7 +94,10 @@ impl World {
             }
             5 | 6 => self.lose_volume(machine),
             7 if is_worker => self.maybe_disconnect(machine, 60),
-            8 | 9 => VOLUMES.iter().for_each(|name| self.add_stale_files(machine, name)),
+            8 | 9 => VOLUMES
+                .map(DataName::new)
+                .iter()
+                .for_each(|name| self.add_stale_files(machine, name)),
             _ => {}
         }
     }

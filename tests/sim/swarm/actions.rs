@@ -33,7 +33,7 @@ impl World {
         let (outcome, behavior) = if late {
             (wio::Outcome::LeaseExpired, None)
         } else if refused {
-            let err = "the node was cut off".to_owned();
+            let err = "the node was cut off".into();
             (wio::Outcome::Failed { err, temporary: false, starting: true }, None)
         } else {
             self.machines[machine].runtime.perform(task, action, rng)

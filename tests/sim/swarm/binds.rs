@@ -1,7 +1,7 @@
 //! What happens only to bind sources: unrelated files appear at their path on other nodes, and
 //! nodes set superseded copies aside.
 
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
 
 use super::World;
 use super::volume_disk::DataWrite;
@@ -9,11 +9,11 @@ use crate::trace::trace;
 
 impl World {
     /// Puts files at a claimed path on a node that has nothing to do with it.
-    pub(super) fn add_stale_files(&mut self, machine: usize, path: &str) {
+    pub(super) fn add_stale_files(&mut self, machine: usize, path: &DataName) {
         let (record, serial) = (self.reference.store.volume(path), self.next_serial());
         let host = &mut self.machines[machine];
         let is_elsewhere = !record.copies.is_empty() && !record.is_claimed_on(host.id);
-        if is_bind(path) && is_elsewhere && !host.runtime.volumes.knows(path) {
+        if path.is_bind() && is_elsewhere && !host.runtime.volumes.knows(path) {
             trace!(self.now, "{machine} gets stale files at {path}");
             host.runtime
                 .volumes
@@ -46,7 +46,7 @@ impl World {
     pub(super) fn old_binds_are_set_aside(&self) -> bool {
         let disks = self.machines.iter().map(|host| (host.id, &host.runtime.volumes));
         disks.filter(|_| self.scenario.standbys).all(|(node, disk)| {
-            disk.copies.iter().filter(|(name, _)| is_bind(name)).all(|(path, copy)| {
+            disk.copies.iter().filter(|(name, _)| name.is_bind()).all(|(path, copy)| {
                 copy.stamp.generation == 0
                     || self.volume_data.released.contains(path)
                     || self.moves.kept_sources.contains(&(node, path.clone()))

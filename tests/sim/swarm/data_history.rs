@@ -27,6 +27,7 @@ use skep_base::time::{Span, Time};
 use skep_logic::command::Command;
 use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Store};
+use skep_model::data_name::DataName;
 use skep_model::volume::ClaimCommand;
 use skep_model::volume_copy::{Claims, Stamp};
 use skep_model::volume_move::VolumeMove;
@@ -42,9 +43,9 @@ const STOP_BOUND: Span = Span::from_secs(25);
 
 #[derive(Debug, Default)]
 pub(super) struct DataHistory {
-    volumes: BTreeMap<String, VolumeHistory>,
+    volumes: BTreeMap<DataName, VolumeHistory>,
     /// The releases that the user has sent, with the chosen node.
-    releases: BTreeMap<RequestId, (String, Option<NodeId>)>,
+    releases: BTreeMap<RequestId, (DataName, Option<NodeId>)>,
     /// Those that the current history has committed.
     committed: BTreeSet<RequestId>,
     /// The nodes that have had no assignments since the store went back.
@@ -101,16 +102,16 @@ impl VolumeHistory {
 }
 
 impl World {
-    pub(super) fn copy_on(&self, node: NodeId, name: &str) -> Option<&VolumeCopy> {
+    pub(super) fn copy_on(&self, node: NodeId, name: &DataName) -> Option<&VolumeCopy> {
         self.machines[self.machine_index(node)?].runtime.volumes.copies.get(name)
     }
 
-    fn history_of(&mut self, name: &str) -> &mut VolumeHistory {
-        self.data_history.volumes.entry(name.to_owned()).or_default()
+    fn history_of(&mut self, name: &DataName) -> &mut VolumeHistory {
+        self.data_history.volumes.entry(name.clone()).or_default()
     }
 
     /// Makes a node's copy the current data. Without a copy, a task may use any.
-    fn set_current(&mut self, name: &str, node: Option<NodeId>) {
+    fn set_current(&mut self, name: &DataName, node: Option<NodeId>) {
         let current = |node| Some(Current { node, copy: self.copy_on(node, name)?.clone() });
         let current = node.and_then(current);
         trace!(self.now, "the current data of {name} is {current:?}");
@@ -118,7 +119,7 @@ impl World {
     }
 
     /// Accepts any copy of a bind that a deploy after `down` creates empty, with a warning.
-    pub(super) fn start_afresh(&mut self, name: &str, node: NodeId) {
+    pub(super) fn start_afresh(&mut self, name: &DataName, node: NodeId) {
         let found = self.copy_on(node, name);
         assert!(found.is_none(), "invariant_only_missing_data_starts_afresh: {name}: {found:?}");
         self.set_current(name, None);
@@ -126,7 +127,13 @@ impl World {
     }
 
     /// Checks a container that has just started, and has added `write` to its node's copy.
-    pub(super) fn check_write(&mut self, machine: usize, id: TaskId, name: &str, write: DataWrite) {
+    pub(super) fn check_write(
+        &mut self,
+        machine: usize,
+        id: TaskId,
+        name: &DataName,
+        write: DataWrite,
+    ) {
         let it = &self.machines[machine];
         let (node, copy) = (it.id, it.runtime.volumes.copies[name].clone());
         let is_successor = it.runtime.task_dirs[&id].record.chain_index.is_some();
@@ -205,17 +212,17 @@ impl World {
         }
     }
 
-    fn runs_on_older_copy(&self, node: NodeId, name: &str) -> bool {
+    fn runs_on_older_copy(&self, node: NodeId, name: &DataName) -> bool {
         let Some(machine) = self.machine_index(node) else { return false };
         let mut running = self.machines[machine].runtime.running();
-        running.any(|(_, task)| volume_of(task).as_deref() == Some(name))
+        running.any(|(_, task)| volume_of(task).as_ref() == Some(name))
             && self
                 .copy_on(node, name)
                 .is_none_or(|it| self.data_history.volumes[name].is_older(it))
     }
 
     /// Whether only this node has the current data.
-    pub(super) fn has_only_current_copy(&self, node: NodeId, name: &str) -> bool {
+    pub(super) fn has_only_current_copy(&self, node: NodeId, name: &DataName) -> bool {
         let Some(history) = self.data_history.volumes.get(name) else { return false };
         let is_current =
             |id: &NodeId| self.copy_on(*id, name).is_some_and(|it| !history.is_older(it));
@@ -225,7 +232,7 @@ impl World {
 
     /// Whether the user has chosen the host's copy, and the leader's earlier order to set it aside
     /// is still the last that this daemon has received. Tasks then wait, as for any missing path.
-    pub(super) fn is_unaware_of_choice(&self, machine: usize, name: &str) -> bool {
+    pub(super) fn is_unaware_of_choice(&self, machine: usize, name: &DataName) -> bool {
         let host = &self.machines[machine];
         self.data_history.volumes[name].unaware_daemon == Some((host.id, host.incarnation))
             && !self.reference.store.volume(name).superseded.contains(&host.id)
@@ -242,7 +249,7 @@ impl World {
     }
 
     /// Whether a stale store may still be using an older copy of the volume.
-    pub(super) fn awaits_merge(&self, name: &str) -> bool {
+    pub(super) fn awaits_merge(&self, name: &DataName) -> bool {
         let history = self.data_history.volumes.get(name);
         !self.data_history.unmerged.is_empty()
             || history.is_some_and(|history| {
@@ -266,7 +273,7 @@ impl World {
         copies.flat_map(|copy| &copy.content).map(|write| write.serial).collect()
     }
 
-    pub(super) fn is_in_doubt(&self, name: &str) -> bool {
+    pub(super) fn is_in_doubt(&self, name: &DataName) -> bool {
         self.data_history.volumes.get(name).is_some_and(|it| it.is_in_doubt)
     }
 
@@ -280,7 +287,7 @@ impl World {
     }
 
     /// Whether the node and `store` have both recorded the generation of the current data.
-    fn is_identified(&self, store: &Store, name: &str) -> bool {
+    fn is_identified(&self, store: &Store, name: &DataName) -> bool {
         let history = &self.data_history.volumes[name];
         let Some(machine) = history.node().and_then(|it| self.machine_index(it)) else {
             return false;
@@ -304,7 +311,7 @@ impl World {
     }
 
     /// Records the user's import or removal of a node's copy.
-    pub(super) fn record_replacement(&mut self, node: NodeId, name: &str) {
+    pub(super) fn record_replacement(&mut self, node: NodeId, name: &DataName) {
         let record = self.reference.store.volume(name);
         let is_claimed = record.is_claimed_on(node);
         // Without a claim, an import is as good a choice as an earlier one.
@@ -360,12 +367,12 @@ impl World {
     }
 
     /// Exempts the tasks with the volume that the node has, or is about to receive.
-    fn exempt_last_tasks(&mut self, machine: usize, name: &str) {
+    fn exempt_last_tasks(&mut self, machine: usize, name: &DataName) {
         let (it, since) = (&self.machines[machine], self.now);
         let (node, local) = (it.id, it.runtime.task_dirs.values().map(|dir| &dir.record.task));
         let stored = self.reference.store.tasks_of_node(node).filter(|it| !it.is_active());
         let tasks = local.chain(stored.map(AsRef::as_ref));
-        let tasks = tasks.filter(|task| volume_of(task).as_deref() == Some(name));
+        let tasks = tasks.filter(|task| volume_of(task).as_ref() == Some(name));
         let mut tasks: BTreeSet<_> = tasks.map(|task| task.id).collect();
         if tasks.is_empty() {
             return;

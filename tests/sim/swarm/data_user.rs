@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use skep_logic::command::Command;
 use skep_logic::restore_state::hold_reason;
+use skep_model::data_name::DataName;
 use skep_model::node::{Availability, NodeSpec};
 use skep_model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
 use skep_model::volume::ClaimCommand;
@@ -41,7 +42,7 @@ enum Remedy {
 impl World {
     /// Picks the user's next command, or changes a node's volumes directly.
     pub(super) fn data_command(&mut self) -> Option<Command> {
-        let name = self.random.pick(Stream::DataWorkload, &VOLUMES)?;
+        let name = &DataName::new(self.random.pick(Stream::DataWorkload, &VOLUMES)?);
         let service = self.services_on(name).pop();
         let (choice, may_change_data) =
             (self.random.below(Stream::DataWorkload, 20), !self.awaits_merge(name));
@@ -52,10 +53,10 @@ impl World {
             5 | 6 => return self.redefine(name, &service, 1),
             7 => return self.redefine(name, &service, 0),
             8 => return self.change_availability(),
-            9..=11 if VOLUMES.iter().all(|it| !self.awaits_merge(it)) => {
+            9..=11 if VOLUMES.map(DataName::new).iter().all(|it| !self.awaits_merge(it)) => {
                 return self.move_command();
             }
-            12 if may_change_data => return Some(Command::ReleaseVolume(name.to_owned())),
+            12 if may_change_data => return Some(Command::ReleaseVolume(name.clone())),
             13 | 14 if may_change_data || !self.reference.store.volume(name).claims.is_empty() => {
                 return self.choose_copy(name);
             }
@@ -67,7 +68,7 @@ impl World {
     }
 
     /// The services that mount the volume, the newest definition last.
-    pub(super) fn services_on(&self, name: &str) -> Vec<Arc<Service>> {
+    pub(super) fn services_on(&self, name: &DataName) -> Vec<Arc<Service>> {
         let services = self.reference.store.services().filter(|it| mounts(&it.spec, name));
         let mut services: Vec<_> = services.cloned().collect();
         services.sort_by_key(|it| definition_of(&it.spec.task));
@@ -75,7 +76,7 @@ impl World {
     }
 
     /// Deploys a service under its last name or a new one. An image volume depends on that name.
-    fn create_database(&mut self, name: &str) -> Option<Command> {
+    fn create_database(&mut self, name: &DataName) -> Option<Command> {
         let (definition, mode) = (self.next_serial(), Mode::Replicated { replicas: 1 });
         let last = self.reference.store.volume(name).claims.last().map(|it| it.service.clone());
         let kept = image_owner(name)
@@ -90,13 +91,13 @@ impl World {
             if self.random.one_in(Stream::DataWorkload, 2) { 8_000 + definition as u16 } else { 0 };
         let mut spec: ServiceSpec = spec(&service, image, mode, port);
         add_data(&mut spec, name);
-        self.add_requirement(&mut spec.task, VOLUMES.iter().position(|it| *it == name)?);
+        self.add_requirement(&mut spec.task, VOLUMES.iter().position(|it| name == it)?);
         spec.update = Some(UpdateConfig { on_failure: FailureAction::Continue, ..<_>::default() });
         set_definition(&mut spec.task, definition);
         self.deploy(name, spec)
     }
 
-    fn redefine(&mut self, name: &str, service: &Service, replicas: u64) -> Option<Command> {
+    fn redefine(&mut self, name: &DataName, service: &Service, replicas: u64) -> Option<Command> {
         if hold_reason(service).is_some() {
             self.count("held services updated");
         }
@@ -111,7 +112,7 @@ impl World {
 
     /// A refusal asks the user to choose a copy, or to wait for a node. If only a deploy would end
     /// the hold of a running service, the choice needs a `down` first.
-    fn deploy(&mut self, name: &str, spec: ServiceSpec) -> Option<Command> {
+    fn deploy(&mut self, name: &DataName, spec: ServiceSpec) -> Option<Command> {
         let store = &self.reference.store;
         let needs_down = self.services_on(name).iter().any(|service| {
             hold_reason(service).is_some()
@@ -124,11 +125,11 @@ impl World {
         }
     }
 
-    fn release_command(&mut self, name: &str) -> Option<Command> {
+    fn release_command(&mut self, name: &DataName) -> Option<Command> {
         if self.awaits_merge(name) {
             return None;
         }
-        self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.to_owned())))
+        self.choose_copy(name).or_else(|| Some(Command::ReleaseVolume(name.clone())))
     }
 
     /// Drains a node, or activates the one that is drained.
@@ -142,15 +143,15 @@ impl World {
     }
 
     /// `skep volume release --to NODE`, with any node that has a copy.
-    fn choose_copy(&mut self, name: &str) -> Option<Command> {
+    fn choose_copy(&mut self, name: &DataName) -> Option<Command> {
         let nodes = self.machines.iter().map(|it| it.id);
         let nodes: Vec<_> = nodes.filter(|it| self.copy_on(*it, name).is_some()).collect();
         let node = self.random.pick(Stream::DataWorkload, &nodes)?;
-        Some(Command::ClaimData(ClaimCommand::Choose { name: name.to_owned(), node }))
+        Some(Command::ClaimData(ClaimCommand::Choose { name: name.clone(), node }))
     }
 
     /// A host on which the user can replace the volume, often one that has a copy.
-    fn host_with_unused(&mut self, name: &str) -> Option<usize> {
+    fn host_with_unused(&mut self, name: &DataName) -> Option<usize> {
         let is_moving = self.reference.store.volume_moves().iter().any(|it| it.locks(name));
         let needs_copy = !self.random.one_in(Stream::DataWorkload, 4);
         let is_suitable = |n: &usize| {
@@ -164,7 +165,7 @@ impl World {
         self.random.pick(Stream::DataWorkload, &hosts).filter(|_| !is_moving)
     }
 
-    fn import_volume(&mut self, name: &str) {
+    fn import_volume(&mut self, name: &DataName) {
         let Some(machine) = self.host_with_unused(name) else { return };
         trace!(self.now, "the user imports {name} on {machine}");
         let serial = self.next_serial();
@@ -175,7 +176,7 @@ impl World {
         self.count("imports");
     }
 
-    fn remove_volume(&mut self, name: &str) {
+    fn remove_volume(&mut self, name: &DataName) {
         let has_copy = |world: &Self, n: usize| world.copy_on(world.machines[n].id, name).is_some();
         let Some(machine) = self.host_with_unused(name).filter(|n| has_copy(self, *n)) else {
             return;
@@ -188,7 +189,7 @@ impl World {
     }
 
     /// What the state of the services and the messages of their tasks ask for.
-    fn remedy(&self, name: &str) -> Option<Remedy> {
+    fn remedy(&self, name: &DataName) -> Option<Remedy> {
         let (store, services) = (&self.reference.store, self.services_on(name));
         let is_stranded = |it: &VolumeMove| {
             it.locks(name) && it.phase == Phase::Committed && !self.has_data_of_move(it, name)
@@ -211,7 +212,7 @@ impl World {
         }
     }
 
-    pub(super) fn remedy_command(&mut self, name: &str) -> Option<Command> {
+    pub(super) fn remedy_command(&mut self, name: &DataName) -> Option<Command> {
         match self.remedy(name)? {
             Remedy::Create => self.create_database(name),
             Remedy::Remove(service) => Some(Command::RemoveService { id: service.id }),
@@ -222,6 +223,7 @@ impl World {
 
     /// Whether each volume has one service, which needs no remedy.
     pub(super) fn remedies_are_done(&self) -> bool {
-        !self.has_exemptions() && VOLUMES.iter().all(|name| self.remedy(name).is_none())
+        !self.has_exemptions()
+            && VOLUMES.map(DataName::new).iter().all(|name| self.remedy(name).is_none())
     }
 }

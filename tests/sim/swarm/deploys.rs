@@ -6,11 +6,12 @@ use skep_logic::command::Command;
 use skep_logic::data::Catalog;
 use skep_logic::data::deploy::{Planner, Statuses};
 use skep_logic::restore;
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus};
 use skep_model::label;
 use skep_model::service::{Mount, ServiceSpec};
-use skep_model::volume::{ClaimCommand, is_bind};
+use skep_model::volume::ClaimCommand;
 
 use super::World;
 use super::volumes::{compose_labels, declared_path};
@@ -67,7 +68,7 @@ impl World {
     }
 
     /// Removes the services that use this data.
-    pub(super) fn down(&mut self, name: &str) -> Option<Command> {
+    pub(super) fn down(&mut self, name: &DataName) -> Option<Command> {
         let services = self.services_on(name);
         self.script.extend(services.iter().map(|it| Command::RemoveService { id: it.id }));
         self.script.pop_front()
@@ -90,14 +91,17 @@ impl World {
         let with_context = |spec: &ServiceSpec| {
             let paths = spec.task.container.mounts.iter().filter_map(Mount::host_path);
             let context = MountContext {
-                relative_paths: paths.filter(|path| path.starts_with(PROJECT_FOLDER)).collect(),
+                relative_paths: paths
+                    .filter(|path| path.as_str().starts_with(PROJECT_FOLDER))
+                    .collect(),
                 image_volumes: declared_path(&spec.task).into_iter().cloned().collect(),
                 ..<_>::default()
             };
             (spec.clone(), context)
         };
-        let (node, inspect) =
-            (store.node(self.machines[local].id)?.id, |name: &str, _| self.inspect(local, name));
+        let (node, inspect) = (store.node(self.machines[local].id)?.id, |name: &DataName, _| {
+            self.inspect(local, name)
+        });
         Some(Catalog::with_view(&view, |catalog| {
             Planner::new(catalog, node, unmerged, &inspect)
                 .deploy(specs.iter().map(with_context).collect(), DeployContext::default())
@@ -105,11 +109,11 @@ impl World {
     }
 
     /// The responses of the nodes that a manager can reach.
-    fn inspect(&self, manager: usize, name: &str) -> Statuses {
+    fn inspect(&self, manager: usize, name: &DataName) -> Statuses {
         let status = |node: NodeId| {
             let host = self.reach_node(manager, node).ok()?;
             let (reported, _) = self.machines[host].runtime.volumes.report();
-            let stamp = is_bind(name).then(|| DataStamp::find(&reported, name));
+            let stamp = name.is_bind().then(|| DataStamp::find(&reported, name));
             let copy = self.copy_on(node, name);
             let has_content = copy.is_some_and(|it| !it.content.is_empty());
             Some((

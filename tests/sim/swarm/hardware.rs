@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::node::Platform;
 use skep_model::service::{Device, Service, TaskSpec};
 use skep_model::volume_move::EPOCH_SHIFT;
@@ -68,7 +69,7 @@ impl World {
     /// Checks the new node of a move or a promotion for the services that existed at its `start`.
     pub(super) fn invariant_a_group_can_run_on_its_new_node(
         &mut self,
-        data: &[String],
+        data: &[DataName],
         node: NodeId,
         start: u64,
     ) {

@@ -18,7 +18,6 @@ use skep_logic::worker::queue::WorkerQueue;
 use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::ManagerAddress;
 use skep_model::protocol::route::RouteTable;
-use skep_model::volume::is_bind;
 use skep_model::volume_copy;
 use skep_raft::io::{Entry, Timing, Write};
 
@@ -122,7 +121,7 @@ impl Machine {
             (self.feature_level >= volume_copy::LEVEL).then(|| self.runtime.volumes.report());
         let (copies, removed_copies) = report.unzip();
         let (binds, volumes) =
-            copies.map(|all| all.into_iter().partition(|it| is_bind(&it.name))).unzip();
+            copies.map(|all| all.into_iter().partition(|it| it.name.is_bind())).unzip();
         NodeDescription {
             volumes,
             binds: binds.unwrap_or_default(),

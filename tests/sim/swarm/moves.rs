@@ -10,8 +10,8 @@ use skep_base::id::NodeId;
 use skep_logic::command::Command;
 use skep_logic::node;
 use skep_logic::volume_moves::io::{Action, Failure, Input, Operation};
+use skep_model::data_name::DataName;
 use skep_model::standby::FailureKind;
-use skep_model::volume::is_bind;
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
 use super::{Event, MachineEvent, World};
@@ -31,7 +31,7 @@ pub(super) struct Moves {
     resumed: BTreeSet<u64>,
     /// The sources' copies of moves that lost their target before the end. They stay in place,
     /// because they may be the newest data left.
-    pub(super) kept_sources: BTreeSet<(NodeId, String)>,
+    pub(super) kept_sources: BTreeSet<(NodeId, DataName)>,
 }
 
 impl World {
@@ -108,7 +108,7 @@ impl World {
             Err(Failure::Refused(
                 operation.to,
                 FailureKind::OutOfSpace,
-                "no space left on device".to_owned(),
+                "no space left on device".into(),
             ))
         } else {
             self.transfer(operation)
@@ -164,7 +164,7 @@ impl World {
             return;
         }
         for current in self.reference.store.volume_moves() {
-            if current.phase == Phase::Completed && current.error.contains("was removed") {
+            if current.phase == Phase::Completed && current.error.cause.contains("was removed") {
                 let copies = current.volumes.iter().map(|name| (current.from, name.clone()));
                 self.moves.kept_sources.extend(copies);
             }
@@ -183,7 +183,7 @@ impl World {
                     current.to,
                     current.id,
                 );
-                if current.volumes.iter().any(|name| is_bind(name)) {
+                if current.volumes.iter().any(|name| name.is_bind()) {
                     self.count("published moves of binds");
                 }
                 self.count("published volume moves");
@@ -192,7 +192,7 @@ impl World {
     }
 
     /// Invalidates the final copies of the volumes that a node's containers write to.
-    pub(super) fn track_source_writes(&mut self, node: NodeId, written: &[String]) {
+    pub(super) fn track_source_writes(&mut self, node: NodeId, written: &[DataName]) {
         // The tasks of an old disk image write to an older copy than the one that was verified.
         if !self.scenario.moves
             || self.machine_index(node).is_some_and(|it| self.runs_old_image(it))

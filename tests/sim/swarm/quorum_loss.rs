@@ -12,6 +12,7 @@ use skep_base::time::{Span, Time};
 use skep_logic::codec;
 use skep_logic::manager::Manager;
 use skep_logic::node::Node;
+use skep_model::data_name::DataName;
 use skep_model::node::Availability;
 use skep_model::service::OnDisconnect;
 use skep_model::task::{Task, TaskState};
@@ -338,7 +339,7 @@ impl World {
             // Another node may have a newer copy of the container's volume, or a move may stop it.
             let volume = self.reference.store.task(*id).and_then(|task| volume_of(task));
             let moves = self.reference.store.volume_moves();
-            let is_moved = |name: &String| moves.iter().any(|it| it.volumes.contains(name));
+            let is_moved = |name: &DataName| moves.iter().any(|it| it.volumes.contains(name));
             let was_stopped =
                 was_stopped && !volume.is_some_and(|it| self.is_in_doubt(&it) || is_moved(&it));
             assert!(!was_stopped, "invariant_survivor_keeps_containers: {id}");

@@ -10,6 +10,7 @@ use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
 use skep_logic::trust::TrustRecord;
 use skep_logic::volume_record::VolumeRecord;
+use skep_model::data_name::DataName;
 use skep_model::entry::Change;
 use skep_model::object::Stored;
 use skep_model::object::{Object, ObjectId};
@@ -52,7 +53,7 @@ pub(crate) struct ReferenceState {
     /// A disk or the store may have gone back, so services may be held or wait for their data.
     pub may_lose_data: bool,
     /// The data whose current copy had no generation on its disk when the store went back.
-    pub unordered: BTreeSet<String>,
+    pub unordered: BTreeSet<DataName>,
     /// The services that the user has stopped since then.
     stopped: BTreeSet<ServiceId>,
     /// The last index that this history may share with a lost one.

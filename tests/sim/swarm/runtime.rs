@@ -10,6 +10,7 @@ use skep_logic::worker::io::{
     Action, Exit, Outcome, PersistedTask, Prepare, RecoveredContainer, RecoveredTask,
 };
 use skep_model::cluster::Fence;
+use skep_model::data_name::DataName;
 use skep_model::protocol::delivery::Contents;
 use skep_model::task::Task;
 use skep_model::volume_copy::Mismatch;
@@ -63,7 +64,7 @@ pub(crate) struct SimRuntime {
     last_pid: u32,
 }
 
-fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), (String, Mismatch)> {
+fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), (DataName, Mismatch)> {
     volumes_of(task)
         .try_for_each(|name| volumes.check_claim(&name).map_err(|mismatch| (name, mismatch)))
 }
@@ -80,7 +81,7 @@ impl SimRuntime {
         if fails && !matches!(action, Action::Stop | Action::Kill) {
             let temporary = !matches!(action, Action::Start { .. });
             let starting = matches!(action, Action::Start { .. });
-            return (Outcome::Failed { err: "injected".to_owned(), temporary, starting }, None);
+            return (Outcome::Failed { err: "injected".into(), temporary, starting }, None);
         }
         match action {
             Action::Prepare(prepare) => (self.prepare(id, prepare), None),
@@ -151,7 +152,7 @@ impl SimRuntime {
         });
         dir.record = record;
         if no_image {
-            let err = "No such image: noimage".to_owned();
+            let err = "No such image: noimage".into();
             return Outcome::Failed { err, temporary: false, starting: false };
         }
         let is_running = matches!(dir.container, Container::Running { .. });
@@ -170,7 +171,7 @@ impl SimRuntime {
         assert_eq!(dir.container, Container::Created, "invariant_container_starts_once: {id}");
         let image = dir.record.task.spec.container.image.as_str();
         if image == "nostart" {
-            let err = "starting container failed: exec: \"/nope\"".to_owned();
+            let err = "starting container failed: exec: \"/nope\"".into();
             return (Outcome::Failed { err, temporary: false, starting: true }, None);
         }
         if let Err((name, mismatch)) = check_claim(&mut self.volumes, &dir.record.task) {
@@ -261,10 +262,10 @@ impl SimRuntime {
     }
 
     /// Whether a created or running container mounts the volume.
-    pub(crate) fn uses_volume(&self, name: &str) -> bool {
+    pub(crate) fn uses_volume(&self, name: &DataName) -> bool {
         self.task_dirs.values().any(|dir| {
             matches!(dir.container, Container::Created | Container::Running { .. })
-                && volumes_of(&dir.record.task).any(|it| it == name)
+                && volumes_of(&dir.record.task).any(|it| it == *name)
         })
     }
 

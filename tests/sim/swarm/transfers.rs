@@ -3,7 +3,7 @@
 
 use skep_base::id::NodeId;
 use skep_logic::volume_moves::io::{Action, Failure, Operation};
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
 use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::VolumeMove;
 
@@ -12,7 +12,7 @@ use super::volume_disk::{Transfer, VolumeDisk};
 
 type Refusable<T = ()> = Result<T, &'static str>;
 
-fn transfer_of<'a>(disk: &'a VolumeDisk, name: &str, id: u64) -> Option<&'a Transfer> {
+fn transfer_of<'a>(disk: &'a VolumeDisk, name: &DataName, id: u64) -> Option<&'a Transfer> {
     disk.transfers.get(name).filter(|(other, _)| *other == id).map(|(_, it)| it)
 }
 
@@ -35,7 +35,7 @@ impl World {
             Action::Abort { volume, .. } => self.abort_transfer(host, volume, id),
         };
         self.on_volumes_changed(host);
-        result.map_err(|reason| Failure::Refused(node, <_>::default(), reason.to_owned()))
+        result.map_err(|reason| Failure::Refused(node, <_>::default(), reason.into()))
     }
 
     /// The host that serves the node's transfers.
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Whether the source still has the volume, or the target has received it and can publish it.
-    pub(super) fn has_data_of_move(&self, current: &VolumeMove, name: &str) -> bool {
+    pub(super) fn has_data_of_move(&self, current: &VolumeMove, name: &DataName) -> bool {
         let target = self.machine_index(current.to).map(|it| &self.machines[it].runtime.volumes);
         let moved = Stamp::of_move(current.id, name).id;
         let has_other = self.copy_on(current.to, name).is_some_and(|it| it.stamp.id != moved);
@@ -60,7 +60,7 @@ impl World {
                 }))
     }
 
-    fn transfer_state(&self, host: usize, name: &str, id: u64) -> Refusable<Option<Transfer>> {
+    fn transfer_state(&self, host: usize, name: &DataName, id: u64) -> Refusable<Option<Transfer>> {
         let disk = &self.machines[host].runtime.volumes;
         if disk.transfers.get(name).is_some_and(|(latest, _)| *latest > id) {
             return Err("a later move of this volume has started");
@@ -68,14 +68,14 @@ impl World {
         Ok(transfer_of(disk, name, id).cloned())
     }
 
-    fn set_transfer_state(&mut self, host: usize, name: &str, id: u64, state: Transfer) {
-        self.machines[host].runtime.volumes.transfers.insert(name.to_owned(), (id, state));
+    fn set_transfer_state(&mut self, host: usize, name: &DataName, id: u64, state: Transfer) {
+        self.machines[host].runtime.volumes.transfers.insert(name.clone(), (id, state));
     }
 
-    fn check_name_is_free(&self, target: usize, name: &str) -> Refusable {
+    fn check_name_is_free(&self, target: usize, name: &DataName) -> Refusable {
         let runtime = &self.machines[target].runtime;
         let has_content = runtime.volumes.copies.get(name).is_some_and(|it| !it.content.is_empty());
-        if (has_content && !is_bind(name)) || runtime.uses_volume(name) {
+        if (has_content && !name.is_bind()) || runtime.uses_volume(name) {
             return Err("a volume of that name already exists");
         }
         Ok(())
@@ -84,7 +84,7 @@ impl World {
     fn copy(
         &mut self,
         (source, target): (usize, usize),
-        name: &str,
+        name: &DataName,
         id: u64,
         is_final: bool,
     ) -> Refusable {
@@ -112,7 +112,7 @@ impl World {
         Ok(())
     }
 
-    fn publish(&mut self, target: usize, name: &str, id: u64) -> Refusable {
+    fn publish(&mut self, target: usize, name: &DataName, id: u64) -> Refusable {
         let content = match self.transfer_state(target, name, id)? {
             Some(Transfer::Staged(content)) => content,
             Some(Transfer::Published) => return Ok(()),
@@ -126,19 +126,19 @@ impl World {
         Ok(())
     }
 
-    fn remove_source(&mut self, source: usize, name: &str, id: u64) -> Refusable {
+    fn remove_source(&mut self, source: usize, name: &DataName, id: u64) -> Refusable {
         let state = self.transfer_state(source, name, id)?;
         let copies = &mut self.machines[source].runtime.volumes.copies;
         if state == Some(Transfer::Frozen) {
-            copies.retain(|other, _| other != name || is_bind(name));
+            copies.retain(|other, _| other != name || name.is_bind());
             self.set_transfer_state(source, name, id, Transfer::Removed);
-        } else if state != Some(Transfer::Removed) && copies.contains_key(name) && !is_bind(name) {
+        } else if state != Some(Transfer::Removed) && copies.contains_key(name) && !name.is_bind() {
             return Err("the volume may have changed after it was copied");
         }
         Ok(())
     }
 
-    fn abort_transfer(&mut self, host: usize, name: &str, id: u64) -> Refusable {
+    fn abort_transfer(&mut self, host: usize, name: &DataName, id: u64) -> Refusable {
         if let Some(Transfer::Published | Transfer::Removed) =
             self.transfer_state(host, name, id)?
         {

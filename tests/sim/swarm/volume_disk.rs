@@ -2,7 +2,8 @@
 //! It calls `model::volume_copy` at the same points as `skep_host::data::volume::claims`.
 
 use skep_base::collections::BTreeMap;
-use skep_model::volume::{NodeVolume, is_bind};
+use skep_model::data_name::DataName;
+use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::{Claims, Mismatch, Stamp, record_removal};
 
 use super::standbys::hosts::{Replica, Restore};
@@ -47,19 +48,19 @@ struct ClaimsFile {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeDisk {
-    pub copies: BTreeMap<String, VolumeCopy>,
+    pub copies: BTreeMap<DataName, VolumeCopy>,
     /// The stamps of bind sources whose files are gone.
-    missing_binds: BTreeMap<String, Stamp>,
+    missing_binds: BTreeMap<DataName, Stamp>,
     last_bind_id: u64,
     /// With the ID of the move.
-    pub transfers: BTreeMap<String, (u64, Transfer)>,
+    pub transfers: BTreeMap<DataName, (u64, Transfer)>,
     /// Both by the name of the standby.
-    pub replicas: BTreeMap<String, Replica>,
-    pub restores: BTreeMap<String, Restore>,
+    pub replicas: BTreeMap<DataName, Replica>,
+    pub restores: BTreeMap<DataName, Restore>,
     /// A leader has sent the claims since the daemon started.
     are_claims_confirmed: bool,
     /// The data that tasks may use before that.
-    pub permitted: Vec<String>,
+    pub permitted: Vec<DataName>,
     /// In the daemon's memory.
     current: ClaimsFile,
     persisted: ClaimsFile,
@@ -82,7 +83,7 @@ impl VolumeDisk {
     /// Writes the claims and the generations that they issue.
     pub(crate) fn persist_claims(&mut self) {
         self.persisted = self.current.clone();
-        for name in self.persisted.claims.clone().keys().filter(|name| !is_bind(name)) {
+        for name in self.persisted.claims.clone().keys().filter(|name| !name.is_bind()) {
             self.refresh(name);
         }
     }
@@ -92,24 +93,24 @@ impl VolumeDisk {
     }
 
     /// Whether a standby may have taken the claim while the daemon was down.
-    pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
+    pub(crate) fn is_unconfirmed(&self, name: &DataName) -> bool {
         let is_confirmed = self.are_claims_confirmed || self.permitted.iter().any(|it| it == name);
         self.current.claims.get(name).is_some_and(|it| it.is_unconfirmed(is_confirmed))
     }
 
     /// Whether services may use this copy. `None` until a leader has sent the claims.
-    pub(crate) fn is_claimed(&self, name: &str) -> Option<bool> {
+    pub(crate) fn is_claimed(&self, name: &DataName) -> Option<bool> {
         let claim = self.current.claims.get(name);
         self.are_claims_confirmed.then(|| claim.is_some_and(|it| it.superseded_by.is_none()))
     }
 
     /// Fails unless the volume is unclaimed, or is the claimed copy.
-    pub(crate) fn check_claim(&mut self, name: &str) -> Result<(), Mismatch> {
+    pub(crate) fn check_claim(&mut self, name: &DataName) -> Result<(), Mismatch> {
         if self.is_unconfirmed(name) {
             let found = self.copies.get(name).map(|it| it.stamp);
             return Err(self.current.claims[name].while_unconfirmed(found, &self.current.removed));
         }
-        if is_bind(name)
+        if name.is_bind()
             && self.current.claims.contains_key(name)
             && !self.copies.contains_key(name)
         {
@@ -120,7 +121,7 @@ impl VolumeDisk {
     }
 
     /// Reads a volume's stamp, after storing the generation that its claim issues.
-    fn refresh(&mut self, name: &str) -> Option<Stamp> {
+    fn refresh(&mut self, name: &DataName) -> Option<Stamp> {
         let stamp = &mut self.copies.get_mut(name)?.stamp;
         let claim = self.current.claims.get(name).copied().unwrap_or_default();
         if stamp.id == 0 && claim.superseded_by.is_none() {
@@ -134,7 +135,7 @@ impl VolumeDisk {
     /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
     pub(crate) fn refresh_binds(&mut self) {
         if self.are_claims_confirmed && self.persisted.claims == self.current.claims {
-            for path in self.current.claims.clone().keys().filter(|name| is_bind(name)) {
+            for path in self.current.claims.clone().keys().filter(|name| name.is_bind()) {
                 self.refresh(path);
             }
             self.missing_binds.retain(|path, _| self.current.claims.contains_key(path));
@@ -142,8 +143,8 @@ impl VolumeDisk {
     }
 
     /// The bind sources that the leader has told this host to set aside.
-    pub(crate) fn superseded(&self) -> Vec<String> {
-        let is_due = |(name, stamp): &(&String, Stamp)| {
+    pub(crate) fn superseded(&self) -> Vec<DataName> {
+        let is_due = |(name, stamp): &(&DataName, Stamp)| {
             let claim = self.current.claims.get(*name).filter(|_| self.are_claims_confirmed);
             claim.is_some_and(|it| {
                 it.superseded_by.is_some() && !it.has_standby && it.stamp.id == stamp.id
@@ -152,7 +153,7 @@ impl VolumeDisk {
         self.stamps().filter(is_due).map(|(name, _)| name.clone()).collect()
     }
 
-    fn stamps(&self) -> impl Iterator<Item = (&String, Stamp)> {
+    fn stamps(&self) -> impl Iterator<Item = (&DataName, Stamp)> {
         let present = self.copies.iter().map(|(name, copy)| (name, copy.stamp));
         present
             .chain(self.missing_binds.iter().map(|(path, stamp)| (path, *stamp)))
@@ -160,33 +161,33 @@ impl VolumeDisk {
     }
 
     /// Whether the host has files, a stamp or a claim under this name.
-    pub(crate) fn knows(&self, name: &str) -> bool {
+    pub(crate) fn knows(&self, name: &DataName) -> bool {
         self.copies.contains_key(name)
             || self.missing_binds.contains_key(name)
             || self.current.claims.contains_key(name)
     }
 
     /// The host's copy, which is an empty one if there is none. A new stamp has this ID.
-    pub(crate) fn get_or_create(&mut self, name: &str, id: u64) -> &mut VolumeCopy {
+    pub(crate) fn get_or_create(&mut self, name: &DataName, id: u64) -> &mut VolumeCopy {
         let stamp = self.missing_binds.remove(name).unwrap_or(Stamp { id, generation: 0 });
-        self.copies.entry(name.to_owned()).or_insert(VolumeCopy { stamp, content: Vec::new() })
+        self.copies.entry(name.clone()).or_insert(VolumeCopy { stamp, content: Vec::new() })
     }
 
     /// Deletes the files without telling the daemon. A bind source keeps its stamp.
-    pub(crate) fn lose(&mut self, name: &str) {
-        let lost = self.copies.remove(name).filter(|copy| is_bind(name) && copy.stamp.id != 0);
-        self.missing_binds.extend(lost.map(|copy| (name.to_owned(), copy.stamp)));
+    pub(crate) fn lose(&mut self, name: &DataName) {
+        let lost = self.copies.remove(name).filter(|copy| name.is_bind() && copy.stamp.id != 0);
+        self.missing_binds.extend(lost.map(|copy| (name.clone(), copy.stamp)));
     }
 
     /// Drops a copy and its stamp. No service mounts the name under which a real host keeps the files.
-    pub(crate) fn discard(&mut self, name: &str) {
+    pub(crate) fn discard(&mut self, name: &DataName) {
         self.copies.remove(name);
         self.missing_binds.remove(name);
     }
 
     /// `skep volume rm`, or `rm -rf` and `mkdir` for a bind source.
-    pub(crate) fn remove(&mut self, name: &str) {
-        if is_bind(name) {
+    pub(crate) fn remove(&mut self, name: &DataName) {
+        if name.is_bind() {
             self.get_or_create(name, 0).content.clear();
         } else if let Some(copy) = self.copies.remove(name) {
             record_removal(&mut self.current.removed, &self.current.claims, name, copy.stamp);
@@ -195,12 +196,12 @@ impl VolumeDisk {
     }
 
     /// `skep volume import --replace`.
-    pub(crate) fn import(&mut self, name: &str, id: u64, content: Vec<DataWrite>) {
+    pub(crate) fn import(&mut self, name: &DataName, id: u64, content: Vec<DataWrite>) {
         self.remove(name);
         self.discard(name);
         let ClaimsFile { claims, removed } = &mut self.current;
         let claimed = claims.get(name).filter(|it| it.superseded_by.is_none());
-        let id = if is_bind(name) && claimed.is_none() { 0 } else { id };
+        let id = if name.is_bind() && claimed.is_none() { 0 } else { id };
         if let Some(claimed) = claimed {
             record_removal(removed, claims, name, claimed.stamp);
         }
@@ -209,8 +210,8 @@ impl VolumeDisk {
     }
 
     /// The IDs of the copies that moves have published here or may still publish.
-    pub(crate) fn moved_copies(&self) -> BTreeMap<String, u64> {
-        let moved_copy = |(name, (move_id, transfer)): (&String, &(u64, Transfer))| {
+    pub(crate) fn moved_copies(&self) -> BTreeMap<DataName, u64> {
+        let moved_copy = |(name, (move_id, transfer)): (&DataName, &(u64, Transfer))| {
             let id = Stamp::of_move(*move_id, name).id;
             let is_published = self.copies.get(name).is_some_and(|copy| copy.stamp.id == id);
             (matches!(transfer, Transfer::Staged(_)) || is_published).then(|| (name.clone(), id))
@@ -220,12 +221,12 @@ impl VolumeDisk {
 
     /// What the node reports: its volumes, and the IDs of the copies that the user has removed.
     pub(crate) fn report(&self) -> (Vec<NodeVolume>, Vec<u64>) {
-        let describe = |(name, stamp): (&String, Stamp)| NodeVolume {
+        let describe = |(name, stamp): (&DataName, Stamp)| NodeVolume {
             name: name.clone(),
             local: true,
             stamp,
             image_path: image_owner(name).map_or("", |_| IMAGE_PATH).to_owned(),
-            inode: if is_bind(name) { stamp.id } else { 0 },
+            inode: if name.is_bind() { stamp.id } else { 0 },
         };
         (self.stamps().map(describe).collect(), self.current.removed.clone())
     }

@@ -3,7 +3,7 @@
 use skep_base::id::TaskId;
 use skep_logic::node::io::Input;
 use skep_logic::worker::io::Outcome;
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
 use skep_model::volume_copy::{self, Claims};
 
 use super::volume_disk::{DataWrite, Transfer};
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    fn use_volume(&mut self, machine: usize, task: TaskId, name: String, outcome: &Outcome) {
+    fn use_volume(&mut self, machine: usize, task: TaskId, name: DataName, outcome: &Outcome) {
         let dir = &self.machines[machine].runtime.task_dirs[&task];
         let (definition, serial) = (definition_of(&dir.record.task.spec), self.next_serial());
         let volumes = &mut self.machines[machine].runtime.volumes;
@@ -73,7 +73,7 @@ impl World {
             }
             let kind = image_owner(&name)
                 .map(|_| "starts on an image volume")
-                .or(is_bind(&name).then_some("starts on a bind"));
+                .or(name.is_bind().then_some("starts on a bind"));
             kind.into_iter().for_each(|kind| count(&mut self.counts, kind, 1));
             let write = DataWrite { serial, definition };
             if !self.scenario.standbys {

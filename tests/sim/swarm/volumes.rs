@@ -5,9 +5,10 @@
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_logic::command::Command;
+use skep_model::data_name::DataName;
 use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::{ClaimCommand, is_bind};
+use skep_model::volume::ClaimCommand;
 use skep_model::volume_move::VolumeMove;
 
 use super::World;
@@ -32,9 +33,9 @@ const LABEL_DECLARED_PATH: &str = "image.volume";
 #[derive(Debug, Default)]
 pub(super) struct VolumeData {
     /// By service name and volume name.
-    nodes: BTreeMap<(String, String), NodeId>,
+    nodes: BTreeMap<(String, DataName), NodeId>,
     /// Volumes that a client has released.
-    pub released: BTreeSet<String>,
+    pub released: BTreeSet<DataName>,
 }
 
 impl VolumeData {
@@ -80,8 +81,8 @@ pub(super) fn compose_labels() -> Labels {
 }
 
 /// The service whose [`IMAGE_PATH`] a volume keeps.
-pub(super) fn image_owner(volume: &str) -> Option<&str> {
-    volume.strip_suffix("_state_1")
+pub(super) fn image_owner(volume: &DataName) -> Option<&str> {
+    volume.as_str().strip_suffix("_state_1")
 }
 
 pub(super) fn declared_path(spec: &TaskSpec) -> Option<&String> {
@@ -89,26 +90,26 @@ pub(super) fn declared_path(spec: &TaskSpec) -> Option<&String> {
 }
 
 /// Makes the service write to a named volume, an image volume or a bind source.
-pub(super) fn add_data(spec: &mut ServiceSpec, name: &str) {
+pub(super) fn add_data(spec: &mut ServiceSpec, name: &DataName) {
     let container = &mut spec.task.container;
     let target = format!("/data{}", container.mounts.len());
     if image_owner(name).is_some() {
         container.labels.insert(LABEL_DECLARED_PATH.to_owned(), IMAGE_PATH.to_owned());
-    } else if is_bind(name) {
+    } else if name.is_bind() {
         let kind = MountKind::Bind {
-            source: name.to_owned(),
+            source: name.to_string(),
             propagation: <_>::default(),
             non_recursive: false,
         };
         container.mounts.push(Mount { create_source: true, ..Mount::new(target, false, kind) });
     } else {
-        container.mounts.push(Mount { target, ..mount(name.to_owned()) });
+        container.mounts.push(Mount { target, ..mount(name.to_string()) });
     }
 }
 
-pub(super) fn mounts(spec: &ServiceSpec, name: &str) -> bool {
+pub(super) fn mounts(spec: &ServiceSpec, name: &DataName) -> bool {
     image_owner(name) == Some(spec.name.as_str())
-        || spec.task.container.mounts.iter().any(|mount| template(mount) == name)
+        || spec.task.container.mounts.iter().any(|mount| *name == template(mount))
 }
 
 /// Numbers a definition of a service. A later definition has a higher number.
@@ -141,18 +142,18 @@ fn template(mount: &Mount) -> &str {
 }
 
 /// The task's first volume. Only the scenario with standbys has tasks with more.
-pub(super) fn volume_of(task: &Task) -> Option<String> {
+pub(super) fn volume_of(task: &Task) -> Option<DataName> {
     volumes_of(task).next()
 }
 
-pub(super) fn volumes_of(task: &Task) -> impl Iterator<Item = String> {
+pub(super) fn volumes_of(task: &Task) -> impl Iterator<Item = DataName> {
     let declared = declared_path(&task.spec).filter(|_| task.keeps_image_volumes());
     let added = declared.and_then(|path| task.image_mount(path));
     let mounted = task.spec.container.mounts.iter().map(|mount| match template(mount) {
         PER_SLOT => format!("{}-{}", task.service_name, task.slot),
         name => name.to_owned(),
     });
-    mounted.chain(added.map(|mount| template(&mount).to_owned()))
+    mounted.chain(added.map(|mount| template(&mount).to_owned())).map(DataName::new)
 }
 
 impl World {
@@ -170,7 +171,7 @@ impl World {
             let service = task.service_name.to_string();
             assert!(
                 slots.insert((service.clone(), task.slot, volume.clone()))
-                    || volume.starts_with(SHARED),
+                    || volume.as_str().starts_with(SHARED),
                 "invariant_one_task_of_a_slot_writes_a_volume: {service}.{} on {machine}",
                 task.slot
             );
@@ -201,14 +202,14 @@ impl World {
     }
 
     /// A release without a choice is refused if several nodes have a copy.
-    fn newest_of_several_copies(&self, name: &str) -> Option<NodeId> {
+    fn newest_of_several_copies(&self, name: &DataName) -> Option<NodeId> {
         let nodes = self.reference.store.nodes();
         let copies: Vec<_> = nodes.filter_map(|it| Some((it.volume(name)?, it.id))).collect();
         let newest = copies.iter().max_by_key(|(copy, _)| copy.stamp.generation);
         newest.filter(|_| copies.len() > 1).map(|(_, node)| *node)
     }
 
-    pub(super) fn lost_volume(&self) -> Option<String> {
+    pub(super) fn lost_volume(&self) -> Option<DataName> {
         let store = &self.reference.store;
         // With accidents, the user releases a volume when a task waits for it.
         let mut volumes = store.volumes().filter(|_| !self.scenario.accidents);

@@ -8,6 +8,7 @@ use skep_base::time::Span;
 use skep_logic::command::Command;
 use skep_logic::command::Payload;
 use skep_logic::restore_state::hold_reason;
+use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::network::NetworkSpec;
 use skep_model::node::{Availability, Node, NodeSpec, Role};
@@ -447,7 +448,7 @@ impl World {
         }
         if !self.removing && self.scenario.accidents {
             // One volume's deploy may be refused until another volume has had its remedy.
-            let mut names = VOLUMES;
+            let mut names = VOLUMES.map(DataName::new);
             names.rotate_left(self.random.index(Stream::DataWorkload, VOLUMES.len()));
             return names.iter().find_map(|name| self.remedy_command(name));
         }

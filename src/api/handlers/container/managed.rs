@@ -16,6 +16,7 @@ use skep_model::error_code::ErrorCode;
 use skep_model::kind::StartMode;
 use skep_model::name::Name;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::{Mode, Service};
 use skep_model::task::Task;
 
@@ -147,7 +148,7 @@ pub(super) fn create(api: &Api, before: &View, service: &Service) -> Result<(), 
             let mut new =
                 view.tasks.iter().filter(|it| it.service == id && it.spec_version > before.index);
             let failed = new.find(|it| !it.status.err.is_empty());
-            let text = failed.map(|it| format!("cannot create the container: {}", it.status.err));
+            let text = failed.map(|it| it.status.error().prefixed("cannot create the container: "));
             return text.map_or(Ok(()), |text| Err(ApiError::new(500, text)));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -209,7 +210,11 @@ impl Replica<'_, '_> {
                     return Ok(true);
                 }
                 if task.status.state.is_terminal() && !task.status.err.is_empty() {
-                    let text = format!("cannot start {}: {}", spec.name, task.status.err);
+                    let text = task
+                        .status
+                        .error()
+                        .prefixed(format!("cannot start {}: ", spec.name))
+                        .about(&spec.name);
                     return Err(ApiError::new(500, text));
                 }
             }
@@ -288,5 +293,5 @@ fn stop_as_requested(
 }
 
 fn failed(node: NodeId, error: &std::io::Error) -> ApiError {
-    ApiError::new(503, format!("node {node}: {error}"))
+    ApiError::new(503, Problem::from_error(error).prefixed(format!("node {node}: ")))
 }

@@ -127,7 +127,7 @@ pub(crate) fn locate(
         }
         // After a 404, `docker inspect` goes on to the service with this name.
         Err(error) if action == "json" && is_service => {
-            return Err(ApiError::not_found(error.message));
+            return Err(ApiError::not_found(error.problem));
         }
         found => found?,
     };

@@ -8,6 +8,7 @@ use std::time::Instant;
 use skep_logic::view::View;
 use skep_logic::worker::LocalCommand;
 use skep_model::container::ContainerStanding;
+use skep_model::problem::Problem;
 use skep_model::task::Task;
 use skep_model::verdict::Verdict;
 
@@ -41,7 +42,7 @@ pub(super) fn run(
         None if named.standing == ContainerStanding::Moved => {
             let cause = format!("{} has moved to another node", named.display_name());
             let remedy = "run the command there, or on a manager with a leader";
-            return Err(ApiError::new(409, format!("{cause}: {remedy}")));
+            return Err(ApiError::new(409, format!("{cause}: {remedy}")).about(&named.service_name));
         }
         None => return Ok(None),
     };
@@ -80,7 +81,7 @@ fn wait_for_start(
     request: &ApiRequest<'_>,
 ) -> Result<(), ApiError> {
     let (disconnected, started) = (api.clients.disconnected(request.connection), Instant::now());
-    let mut cause = "it needs more time".to_owned();
+    let mut cause = Problem::new("it needs more time");
     while started.elapsed() < START_TIMEOUT && !disconnected.load(Ordering::Acquire) {
         std::thread::sleep(POLL_INTERVAL);
         if pid_of(api, task)?.is_some_and(|pid| Some(pid) != old_pid) {
@@ -96,11 +97,12 @@ fn wait_for_start(
             // As in Docker, a program that exits at once has started.
             Verdict::Completed | Verdict::Failed if status.exit_code.is_some() => return Ok(()),
             Verdict::Blocked | Verdict::Failed => {
-                cause.clone_from(&status.err);
+                cause = status.error();
                 break;
             }
             _ => {}
         }
     }
-    Err(ApiError::new(500, format!("{} has not started: {cause}", task.display_name())))
+    let problem = cause.prefixed(format!("{} has not started: ", task.display_name()));
+    Err(ApiError::new(500, problem).about(&task.service_name))
 }

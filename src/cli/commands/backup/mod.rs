@@ -137,9 +137,12 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
     let target = format!("/skep/restore?advertise={advertise}&listen={listen}&force={force}");
     let payload = Payload::Tar { reader: &mut snapshot.as_slice(), source_name: path };
     let response = ctx.client.stream("POST", &target, payload).map_err(|error| match error {
-        CliError::Daemon { status: 503, .. } => error.with_suffix(
-            "\nIf that swarm has lost its managers, run 'skep takeover FILE' instead.",
-        ),
+        CliError::Daemon { status: 503, .. } => error.map_problem(|problem| {
+            problem
+                .next_remedy("\n")
+                .mention("If that swarm has lost its managers, run", "skep takeover FILE")
+                .advise(" instead.")
+        }),
         error => explain(error),
     })?;
     let id: String = json::decode(&response.text()?)?;

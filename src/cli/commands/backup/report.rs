@@ -1,5 +1,6 @@
 //! Prints the steps that remain after a restore.
 
+use skep_model::data_name::DataName;
 use skep_model::engine::restore::{MissingNode, RestoreStatus};
 
 /// The paragraphs to print.
@@ -54,5 +55,5 @@ fn describe(node: &MissingNode) -> String {
     if node.volumes.is_empty() {
         return text;
     }
-    format!("{text}, with the volumes: {}", node.volumes.join(", "))
+    format!("{text}, with the volumes: {}", DataName::join(&node.volumes, ", "))
 }

@@ -3,9 +3,11 @@
 use skep_base::duration::format_duration;
 use skep_base::units::human_size_3;
 use skep_model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
+use skep_model::problem::Problem;
+use skep_model::status::warned_service;
 
-use super::findings::Verdict::{Failed, Info, NotChecked, Problem, Warning};
-use super::findings::{Findings, count_nodes};
+use super::findings::Verdict::{Failed, Info, NotChecked, Warning};
+use super::findings::{Findings, Verdict, count_nodes};
 use super::{CheckedNode, Report, Unchecked, ports, problems, remedies};
 use crate::commands::{health, standby};
 use crate::output::table::natural_cmp;
@@ -32,34 +34,35 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         warnings(&mut findings, &responders);
     }
     for text in &cluster.service_warnings {
-        // The manager sends `service NAME: TEXT`.
-        let name = text.split([' ', ':']).nth(1).unwrap_or_default();
-        findings.add_named("services", Failed, name, text, "");
+        let problem = cluster.details.of(text);
+        findings.add_named_reported("services", Failed, warned_service(text), &problem);
     }
     let members = Vec::from_iter(nodes.iter().map(|node| &node.member));
     for it in &cluster.standbys {
         let subject = format!("{} on {}", it.name, standby::summary(it));
         for notice in &it.notices {
-            findings.add_named("standbys", Warning, &it.name, &format!("{subject}: {notice}"), "");
+            findings.add_named(
+                "standbys",
+                Warning,
+                it.name.as_str(),
+                &format!("{subject}: {notice}"),
+                "",
+            );
         }
         match remedies::of_standby(it, &members) {
             Some(remedies::Alarm { text, remedy }) => {
                 let text = format!("{subject}: {text}");
-                findings.add_named("standbys", Failed, &it.name, &text, &remedy);
+                findings.add_named("standbys", Failed, it.name.as_str(), &text, remedy);
             }
-            None => {
-                findings.add_named("standbys", super::findings::Verdict::Ok, &it.name, &subject, "")
-            }
+            None => findings.add_named("standbys", Verdict::Ok, it.name.as_str(), &subject, ""),
         }
     }
     for it in &cluster.projects {
-        if !it.problem.is_empty() {
-            let text = format!("project {}: {}", it.name, it.problem);
-            findings.add_named("projects", Problem, &it.name, &text, "");
-        }
-        if !it.stopped_by_backup.is_empty() {
-            let text = format!("project {}: {}", it.name, it.stopped_by_backup);
-            findings.add_named("projects", Failed, &it.name, &text, "");
+        for (verdict, text) in [(Verdict::Problem, &it.problem), (Failed, &it.stopped_by_backup)] {
+            if !text.is_empty() {
+                let problem = it.details.of(text).prefixed(format!("project {}: ", it.name));
+                findings.add_named_reported("projects", verdict, &it.name, &problem);
+            }
         }
         if !it.hint.is_empty() {
             findings.add_named("projects", Info, &it.name, &it.hint, "");
@@ -76,8 +79,13 @@ fn quorum(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) 
         return findings.pass("quorum", &format!("the cluster has a leader; {text}"));
     }
     let text = format!("this manager knows no leader; {text}, and {} are needed", count / 2 + 1);
-    let remedy = "Start or unlock the other managers and allow 2377/tcp between them. If they are \
-                  lost for good, run 'skep takeover'.";
+    let remedy = Problem::default()
+        .mention(
+            "Start or unlock the other managers and allow 2377/tcp between them. If they are lost \
+             for good, run",
+            "skep takeover",
+        )
+        .advise(".");
     findings.add("quorum", Failed, "", &text, remedy);
 }
 
@@ -91,44 +99,52 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             && nodes
                 .iter()
                 .any(|it| it.member.hostname == node.member.hostname && it.report.is_ok());
-        let mut add = |verdict, text: &str, remedy: &str| {
-            let mut remedy = remedy.to_owned();
+        let mut add = |verdict, text: &str, mut remedy: Problem| {
             if has_successor {
-                let id = &node.member.id;
-                remedy +=
-                    &format!(" If another node of its name replaces it, run 'skep node rm {id}'.");
+                let remove = format!("skep node rm {}", node.member.id);
+                remedy = remedy
+                    .mention(" If another node of its name replaces it, run", remove)
+                    .advise(".");
             }
-            findings.add("nodes", verdict, &node.name, text, &remedy);
+            findings.add("nodes", verdict, &node.name, text, remedy);
+        };
+        let start = |subject: &str| {
+            Problem::default().mention(format!("Start {subject} ("), "systemctl start skep")
         };
         let is_down = cluster.has_quorum && node.member.is_down;
         match &node.report {
             Err(Unchecked::Unreachable(_)) if is_down => add(
                 Failed,
                 "down, so nothing was checked",
-                "Start the machine and its daemon ('systemctl start skep'), or remove the node \
-                 with 'skep node rm NODE'.",
+                start("the machine and its daemon")
+                    .mention("), or remove the node with", "skep node rm NODE")
+                    .advise("."),
             ),
             Err(Unchecked::Unreachable(reason)) => add(
                 Failed,
                 &format!("unreachable from this manager, so nothing was checked: {reason}"),
-                if node.member.is_outbound_only {
-                    "Start its daemon ('systemctl start skep'), and allow 2377/tcp and 7947/tcp \
-                     from it to each manager."
+                start("its daemon").advise(if node.member.is_outbound_only {
+                    "), and allow 2377/tcp and 7947/tcp from it to each manager."
                 } else {
-                    "Start its daemon ('systemctl start skep'), unlock it if it is a locked \
-                     manager, and allow inbound 2377/tcp in its firewall."
-                },
+                    "), unlock it if it is a locked manager, and allow inbound 2377/tcp in its \
+                     firewall."
+                }),
             ),
             _ if is_down => add(
                 Failed,
                 "down, although its daemon responds",
-                "Allow its outbound 2377/tcp to the managers, for example with 'ufw allow out \
-                 2377/tcp', and read its log with 'journalctl -u skep'.",
+                Problem::default()
+                    .mention(
+                        "Allow its outbound 2377/tcp to the managers, for example with",
+                        "ufw allow out 2377/tcp",
+                    )
+                    .mention(", and read its log with", "journalctl -u skep")
+                    .advise("."),
             ),
             _ => {}
         }
         if node.report.as_ref().is_err_and(|why| *why == Unchecked::OlderRelease) {
-            add(NotChecked, "an older release cannot run the checks", UPGRADE);
+            add(NotChecked, "an older release cannot run the checks", upgrade());
         }
     }
     findings.pass("nodes", &format!("{} checked", count_nodes(nodes.len())));
@@ -139,7 +155,11 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
     }
 }
 
-const UPGRADE: &str = "Run 'skep upgrade --cluster FOLDER' with the newest release.";
+fn upgrade() -> Problem {
+    Problem::default()
+        .mention("Run", "skep upgrade --cluster FOLDER")
+        .advise(" with the newest release.")
+}
 
 fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
     let live = || nodes.iter().filter(|node| !is_unreachable(node));
@@ -148,14 +168,16 @@ fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]
     };
     for node in live().filter(|node| node.member.version != *newest) {
         let text = format!("version {}, while other nodes have {newest}", node.member.version);
-        findings.add("versions", Failed, &node.name, &text, UPGRADE);
+        findings.add("versions", Failed, &node.name, &text, upgrade());
     }
     let level = cluster.feature_level;
     let supported = nodes.iter().map(|node| node.member.feature_level).min().unwrap_or(level);
     if supported > level {
         let text =
             format!("the cluster is at feature level {level}; all nodes support {supported}");
-        let remedy = "Run 'skep upgrade --finalize' to enable the new features. It ends rollbacks.";
+        let remedy = Problem::default()
+            .mention("Run", "skep upgrade --finalize")
+            .advise(" to enable the new features. It ends rollbacks.");
         findings.add("versions", Warning, "", &text, remedy);
     }
     let count = count_nodes(live().count());
@@ -182,8 +204,12 @@ fn clocks(findings: &mut Findings, nodes: &[Responder<'_>]) {
             let amount = format_duration(secs.saturating_mul(1_000_000_000));
             let name =
                 format!("{} ({amount} {})", node.name, if offset > 0 { "ahead" } else { "behind" });
-            let remedy =
-                "Enable time synchronization, for example with 'timedatectl set-ntp true'.";
+            let remedy = Problem::default()
+                .mention(
+                    "Enable time synchronization, for example with",
+                    "timedatectl set-ntp true",
+                )
+                .advise(".");
             findings.add("clocks", Failed, &name, "the clock differs from the others", remedy);
         } else if offset.abs() + error > LIMIT && offset != 0 {
             let text = "the response was too slow to compare the clock";
@@ -197,12 +223,15 @@ fn clocks(findings: &mut Findings, nodes: &[Responder<'_>]) {
 fn disks(findings: &mut Findings, nodes: &[Responder<'_>]) {
     for (node, report) in nodes {
         let name = format!("{} ({} free)", node.name, human_size_3(report.usage.disk_available));
-        let remedy = "On the node, see 'skep system df -v', and free space with \
-                      'skep system prune -a' or 'skep volume prune'.";
+        let remedy = Problem::default()
+            .mention("On the node, see", "skep system df -v")
+            .mention(", and free space with", "skep system prune -a")
+            .mention(" or", "skep volume prune")
+            .advise(".");
         if report.warnings.iter().any(|warning| warning.kind == KIND_DISK) {
             findings.add("disk space", Failed, &name, "low disk space in the data root", remedy);
         } else if let Some(health) = health::node::low_disk(&report.usage) {
-            findings.add("disk space", Problem, &name, &health.reason, remedy);
+            findings.add("disk space", Verdict::Problem, &name, &health.reason, remedy);
         }
     }
     if let Some((node, report)) = nodes.iter().min_by_key(|(_, report)| report.usage.disk_available)
@@ -221,8 +250,13 @@ fn name_servers(findings: &mut Findings, nodes: &[Responder<'_>]) {
         }
         for server in servers.iter().filter(|server| !server.error.is_empty()) {
             let text = format!("name server {}: {}", server.addr, server.error);
-            let remedy = "Start that server, allow 53/udp to it, or replace it in the DHCP settings \
-                          or with 'sudoedit /etc/resolv.conf'.";
+            let remedy = Problem::default()
+                .mention(
+                    "Start that server, allow 53/udp to it, or replace it in the DHCP settings or \
+                     with",
+                    "sudoedit /etc/resolv.conf",
+                )
+                .advise(".");
             findings.add("DNS", Failed, &node.name, &text, remedy);
         }
     }
@@ -235,13 +269,20 @@ fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
             let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
             for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
                 let verdict = match health::node::is_problem(warning) {
-                    true if warning.kind == KIND_STALLED => Problem,
+                    true if warning.kind == KIND_STALLED => Verdict::Problem,
                     true => Failed,
                     false => Warning,
                 };
                 let remedy = (verdict != Warning).then(|| remedies::of_warning(warning));
-                let remedy = remedy.unwrap_or_default();
-                findings.add(check, verdict, &node.name, &warning.text, &remedy);
+                match remedy.filter(|remedy| !remedy.is_empty()) {
+                    Some(remedy) => findings.add(check, verdict, &node.name, &warning.text, remedy),
+                    None => findings.add_reported(
+                        check,
+                        verdict,
+                        &node.name,
+                        &warning.details.of(&warning.text),
+                    ),
+                }
             }
         }
         let none = if is_port { "none refused" } else { "none" };

@@ -1,6 +1,7 @@
 //! The rows of the cluster check. Equal findings on several nodes share a row.
 
 use serde_json::{Value, json};
+use skep_model::problem::Problem;
 
 use super::remedies::names_command;
 use crate::node_warnings::sanitize;
@@ -23,11 +24,18 @@ impl Verdict {
     }
 
     /// Enforces the invariant of [`super::remedies`] in debug builds.
-    fn check_remedy(self, text: &str, remedy: &str) {
+    fn check_remedy(self, remedy: &Problem) {
         debug_assert!(
-            !self.is_problem() || names_command(remedy) || names_command(text),
-            "this alarm names no command that ends it: {text} {remedy}"
+            !self.is_problem() || names_command(remedy),
+            "this alarm names no command that ends it: {remedy}"
         );
+    }
+
+    /// As [`Self::check_remedy`], for a problem from a daemon. An older one sends only the text.
+    fn check_reported(self, problem: &Problem) {
+        if problem.has_fields() {
+            self.check_remedy(problem);
+        }
     }
 
     const fn as_str(self) -> &'static str {
@@ -85,9 +93,33 @@ impl Findings {
         verdict: Verdict,
         node: &str,
         text: &str,
+        remedy: impl Into<Problem>,
+    ) {
+        let remedy = remedy.into();
+        verdict.check_remedy(&remedy);
+        self.merge(check, verdict, node, text, &remedy.to_string());
+    }
+
+    /// As [`Self::add`], for a problem from a daemon that includes its remedy.
+    pub(super) fn add_reported(
+        &mut self,
+        check: &'static str,
+        verdict: Verdict,
+        node: &str,
+        problem: &Problem,
+    ) {
+        verdict.check_reported(problem);
+        self.merge(check, verdict, node, &problem.to_string(), "");
+    }
+
+    fn merge(
+        &mut self,
+        check: &'static str,
+        verdict: Verdict,
+        node: &str,
+        text: &str,
         remedy: &str,
     ) {
-        verdict.check_remedy(text, remedy);
         let (text, remedy) = (sanitize(text), sanitize(remedy));
         let is_same = |row: &Row| (row.check, row.verdict, &row.text) == (check, verdict, &text);
         let index = self.rows.iter().position(is_same).unwrap_or(self.rows.len());
@@ -108,9 +140,33 @@ impl Findings {
         verdict: Verdict,
         name: &str,
         text: &str,
+        remedy: impl Into<Problem>,
+    ) {
+        let remedy = remedy.into();
+        verdict.check_remedy(&remedy);
+        self.push_named(check, verdict, name, text, &remedy.to_string());
+    }
+
+    /// As [`Self::add_named`], for a problem from a daemon that includes its remedy.
+    pub(super) fn add_named_reported(
+        &mut self,
+        check: &'static str,
+        verdict: Verdict,
+        name: &str,
+        problem: &Problem,
+    ) {
+        verdict.check_reported(problem);
+        self.push_named(check, verdict, name, &problem.to_string(), "");
+    }
+
+    fn push_named(
+        &mut self,
+        check: &'static str,
+        verdict: Verdict,
+        name: &str,
+        text: &str,
         remedy: &str,
     ) {
-        verdict.check_remedy(text, remedy);
         let (name, text, remedy) = (Some(sanitize(name)), sanitize(text), sanitize(remedy));
         self.rows.push(Row { check, verdict, nodes: Vec::new(), name, text, remedy });
     }

@@ -16,6 +16,7 @@ use std::time::Instant;
 use skep_model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
 use skep_model::engine::usage::{NodeUsage, Usage};
 use skep_model::error_code::ErrorCode;
+use skep_model::problem::Problem;
 
 use self::findings::Verdict;
 use self::problems::ClusterState;
@@ -84,7 +85,10 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
     };
     let mut cluster: Membership = match ctx.client.get_within("/skep/check", PROBE_TIMEOUT_SECS) {
         Err(error) if error.is_not_found() => {
-            return Err(plain("this node's daemon is an older release: run 'skep upgrade FILE'"));
+            return Err(plain(
+                Problem::new("this node's daemon is an older release")
+                    .mention("run", "skep upgrade FILE"),
+            ));
         }
         response => response?,
     };
@@ -119,7 +123,9 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
         Some(Ok(state)) => problems::of_state(&mut findings, &state, &nodes, now_micros()),
         Some(Err(error)) => {
             let text = format!("cannot read their state: {error}");
-            let remedy = "Run the check again. If this stays, run 'systemctl restart skep' here.";
+            let remedy = Problem::default()
+                .mention("Run the check again. If this stays, run", "systemctl restart skep")
+                .advise(" here.");
             findings.add("services", Verdict::Problem, "", &text, remedy);
         }
         None => {
@@ -169,7 +175,8 @@ impl Unchecked {
     fn new(error: CliError, member: &Member) -> Self {
         let reason = match error {
             error if error.code() == ErrorCode::UnknownRoute => return Self::OlderRelease,
-            CliError::Daemon { message, .. } => message
+            CliError::Daemon { problem, .. } => problem
+                .to_string()
                 .replace(&format!("node {} is not available: ", member.id), "")
                 .replace(&format!("{}:", member.addr), "port "),
             CliError::Connection { .. } => NO_RESPONSE.to_owned(),

@@ -2,6 +2,7 @@
 
 use skep_model::engine::diagnosis::{GOSSIP, REFUSED, RPC, TUNNEL};
 use skep_model::firewall::HostFirewall;
+use skep_model::problem::Problem;
 
 use super::evaluate::Responder;
 use super::findings::{Findings, Verdict, count_nodes};
@@ -41,8 +42,11 @@ pub(super) fn evaluate(findings: &mut Findings, nodes: &[Responder<'_>]) {
                 match probe.error.as_str() {
                     "" if is_unused => {
                         let text = "no proxy runs yet, but another program accepts connections";
-                        let remedy = "Find it with 'ss -ltnp sport = :7947', and stop it with \
-                                      'systemctl disable --now UNIT' or 'kill PID'.";
+                        let remedy = Problem::default()
+                            .mention("Find it with", "ss -ltnp sport = :7947")
+                            .mention(", and stop it with", "systemctl disable --now UNIT")
+                            .mention(" or", "kill PID")
+                            .advise(".");
                         findings.add(check, Verdict::Failed, &target.name, text, remedy);
                     }
                     REFUSED if is_unused => {
@@ -85,7 +89,7 @@ fn report_closed_targets(
             continue;
         };
         let text = format!("no other node reaches {}: {}", port_name(check, first), first.error);
-        findings.add(check, Verdict::Failed, &target.name, &text, &remedy(check, nodes, first));
+        findings.add(check, Verdict::Failed, &target.name, &text, remedy(check, nodes, first));
         failures.iter_mut().for_each(|list| list.retain(|it| it.to != to));
     }
 }
@@ -107,7 +111,7 @@ fn report_by_source(
             let (port, error) = (port_name(check, failure), failure.error);
             let text = format!("cannot reach {port} on {targets}: {error}");
             let remedy = remedy(check, nodes, failure);
-            findings.add(check, Verdict::Failed, &source.name, &text, &remedy);
+            findings.add(check, Verdict::Failed, &source.name, &text, remedy);
         }
     }
 }
@@ -117,24 +121,28 @@ fn port_name(check: &str, failure: &Failure<'_>) -> String {
     format!("{}/{}", failure.port, check.rsplit('/').next().unwrap_or_default())
 }
 
-fn remedy(check: &str, nodes: &[Responder<'_>], failure: &Failure<'_>) -> String {
+fn remedy(check: &str, nodes: &[Responder<'_>], failure: &Failure<'_>) -> Problem {
     let port = port_name(check, failure);
     let (target, report) = nodes[failure.to];
     if let Some(firewall) = HostFirewall::parse(&report.probes.firewall) {
         let protocol = check.rsplit('/').next().unwrap_or_default();
-        return format!(
-            "Allow {port} on {}: run '{}' there as root. If it is allowed, check the other \
-             firewalls on the path.",
-            target.name,
-            firewall.open_port_command(failure.port, protocol)
-        );
+        let command = firewall.open_port_command(failure.port, protocol);
+        return Problem::default()
+            .mention(format!("Allow {port} on {}: run", target.name), command)
+            .advise(" there as root. If it is allowed, check the other firewalls on the path.");
     }
-    let remedy = format!(
-        "Allow {port} in the firewalls of both ends and between them, for example with \
-         'ufw allow {port}'."
-    );
+    let remedy = Problem::default()
+        .mention(
+            format!(
+                "Allow {port} in the firewalls of both ends and between them, for example with"
+            ),
+            format!("ufw allow {port}"),
+        )
+        .advise(".");
     if failure.error == REFUSED || port.ends_with("udp") {
-        return format!("{remedy} If it is allowed, see 'journalctl -u skep' on the target.");
+        return remedy
+            .mention(" If it is allowed, see", "journalctl -u skep")
+            .advise(" on the target.");
     }
     remedy
 }

@@ -3,6 +3,7 @@
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
+use skep_model::problem::Problem;
 
 use super::CheckedNode;
 use super::evaluate::Responder;
@@ -19,13 +20,20 @@ pub(super) struct ClusterState {
 pub(super) fn of_usage(findings: &mut Findings, nodes: &[Responder<'_>]) {
     for (node, report) in nodes {
         if let Some(Health { reason, .. }) = health::node::low_memory(&report.usage) {
-            let remedy = "Find the largest tasks with 'skep stats'. Move them, or limit them with \
-                          'skep service update --limit-memory SIZE SERVICE'.";
+            let remedy = Problem::default()
+                .mention("Find the largest tasks with", "skep stats")
+                .mention(
+                    ". Move them, or limit them with",
+                    "skep service update --limit-memory SIZE SERVICE",
+                )
+                .advise(".");
             findings.add("memory", Verdict::Problem, &node.name, &reason, remedy);
         }
         if let Some(Health { reason, .. }) = health::node::hot(&report.usage) {
-            let remedy = "Improve the cooling, or find the busy tasks with 'skep stats' and limit \
-                          them with 'skep service update --limit-cpu CPUS SERVICE'.";
+            let remedy = Problem::default()
+                .mention("Improve the cooling, or find the busy tasks with", "skep stats")
+                .mention(" and limit them with", "skep service update --limit-cpu CPUS SERVICE")
+                .advise(".");
             findings.add("temperature", Verdict::Problem, &node.name, &reason, remedy);
         }
     }
@@ -43,8 +51,10 @@ pub(super) fn of_state(
         if let Some(health) = node.map(health::node::of_state).filter(Health::is_problem)
             && !findings.has_failed("nodes", name)
         {
-            let remedy = "On the node, find the cause with 'journalctl -u skep', and reconnect it \
-                          with 'systemctl restart skep'.";
+            let remedy = Problem::default()
+                .mention("On the node, find the cause with", "journalctl -u skep")
+                .mention(", and reconnect it with", "systemctl restart skep")
+                .advise(".");
             findings.add("nodes", Verdict::Problem, name, &describe(&health), remedy);
         }
     }
@@ -53,11 +63,15 @@ pub(super) fn of_state(
         let (name, health) = (&service.spec.name, health::service::rate(service, &tasks, now));
         if health.is_problem() && !findings.has_failed("services", name) {
             let text = format!("service {name}: {}", describe(&health));
-            let remedy = format!(
-                "See 'skep service ps --no-trunc {name}' and 'skep service logs {name}'. Correct \
-                 the cause, and then deploy it again or run 'skep service update --force {name}'."
-            );
-            findings.add_named("services", Verdict::Problem, name, &text, &remedy);
+            let remedy = Problem::default()
+                .mention("See", format!("skep service ps --no-trunc {name}"))
+                .mention(" and", format!("skep service logs {name}"))
+                .mention(
+                    ". Correct the cause, and then deploy it again or run",
+                    format!("skep service update --force {name}"),
+                )
+                .advise(".");
+            findings.add_named("services", Verdict::Problem, name, &text, remedy);
         }
     }
     findings.pass("services", &format!("{} checked", state.services.len()));

@@ -8,8 +8,8 @@ use skep_model::engine::diagnosis::{
 };
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
+use skep_model::problem::{Problem, argument};
 use skep_model::standby::FailureKind;
-use skep_model::volume::argument;
 
 /// The starts of the commands that only show something.
 const READ_ONLY_COMMANDS: [&str; 14] = [
@@ -29,110 +29,103 @@ const READ_ONLY_COMMANDS: [&str; 14] = [
     "ss ",
 ];
 
-/// The programs that remedies use.
-const PROGRAMS: [&str; 13] = [
-    "firewall-cmd",
-    "iptables",
-    "iptables-legacy",
-    "kill",
-    "mount",
-    "mv",
-    "nft",
-    "skep",
-    "sudoedit",
-    "systemctl",
-    "timedatectl",
-    "touch",
-    "ufw",
-];
-
-/// Whether the text has a quoted command that does more than show something.
-pub(super) fn names_command(text: &str) -> bool {
-    text.split('\'').skip(1).any(|quoted| {
-        quoted.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
-            && !READ_ONLY_COMMANDS.iter().any(|start| quoted.starts_with(start))
-    })
+/// Whether the problem has a command that does more than show something.
+pub(super) fn names_command(problem: &Problem) -> bool {
+    problem
+        .commands()
+        .any(|command| !READ_ONLY_COMMANDS.iter().any(|start| command.starts_with(start)))
 }
 
 /// A problem, and the commands that end it.
 pub(super) struct Alarm {
     pub text: String,
-    pub remedy: String,
+    pub remedy: Problem,
 }
 
 /// `None` if the standby needs no attention.
 pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm> {
     let mut text = standby.warning()?;
-    let (holder, node, name) = (&standby.holder_name, &standby.node_name, argument(&standby.name));
+    let (holder, node, name) = (&standby.holder_name, &standby.node_name, standby.name.argument());
     let is_up = |id: &str| members.iter().any(|it| it.id == id && !it.is_down);
     // The node deletes the copy when it is back, and has an alarm of its own until then.
     if standby.state == StandbyState::Removing && !is_up(&standby.node_id) {
         return None;
     }
-    let promote = format!("'skep volume promote {name}'");
-    let remove = format!("'skep volume standby rm {name}'");
+    let promote = format!("skep volume promote {name}");
+    let remove = format!("skep volume standby rm {name}");
     if standby.state == StandbyState::Behind && !standby.error.is_empty() {
         text = format!("{text}; the last promotion or restore failed: {}", standby.error);
     }
     let is_complete = !matches!(standby.state, StandbyState::Incomplete | StandbyState::Reversing);
+    let start = |host: &str| {
+        Problem::default()
+            .mention(format!("Start {host} ("), "systemctl start skep")
+            .advise(" there)")
+    };
     let remedy = if standby.problem_kind() == FailureKind::OlderSource {
-        format!(
-            "Continue from the newer copy with {promote}, or from the older one with 'skep volume \
-             release --to {} {name}'.",
-            argument(holder)
-        )
+        let release = format!("skep volume release --to {} {name}", argument(holder));
+        Problem::default()
+            .mention("Continue from the newer copy with", promote)
+            .mention(", or from the older one with", release)
     } else if standby.node_removed {
-        format!("Run {remove}, and then 'skep volume standby add {name}' for another node.")
+        Problem::default()
+            .mention("Run", remove)
+            .mention(", and then", format!("skep volume standby add {name}"))
+            .advise(" for another node")
     } else if !is_up(&standby.node_id) {
         if !is_complete {
             text = format!("{node} is down, and gets its copy when it is back");
         }
-        format!("Start {node} ('systemctl start skep' there), or give up its copy with {remove}.")
+        start(node).mention(", or give up its copy with", remove)
     } else if !is_up(&standby.holder_id) {
-        let start = format!("Start {holder} ('systemctl start skep' there)");
         match standby.state {
-            StandbyState::Incomplete => format!("{start}, because only it has all the data."),
-            _ => format!("{start}, or if it is lost, continue from the copy with {promote}."),
+            StandbyState::Incomplete => start(holder).advise(", because only it has all the data"),
+            _ => start(holder).mention(", or if it is lost, continue from the copy with", promote),
         }
     } else if !is_complete && standby.problem.is_empty() {
-        format!("This ends with the first round. To cancel the standby, run {remove}.")
+        Problem::default()
+            .mention("This ends with the first round. To cancel the standby, run", remove)
     } else if standby.problem.is_empty() && !standby.error.is_empty() {
-        format!(
-            "This ends with the next round once that cause is gone. To cancel the standby, run {remove}."
+        Problem::default().mention(
+            "This ends with the next round once that cause is gone. To cancel the standby, run",
+            remove,
         )
     } else if standby.problem.is_empty() {
-        format!(
-            "This ends with the next round. If rounds always take this long, allow it with 'skep \
-             volume standby add --max-age DURATION {name}'."
+        Problem::default().mention(
+            "This ends with the next round. If rounds always take this long, allow it with",
+            format!("skep volume standby add --max-age DURATION {name}"),
         )
     } else {
-        format!(
-            "This ends once the cause is gone. If you no longer need the data, delete the \
-             copy and its restore points with {remove}."
+        Problem::default().mention(
+            "This ends once the cause is gone. If you no longer need the data, delete the copy and \
+             its restore points with",
+            remove,
         )
     };
-    Some(Alarm { text, remedy })
+    Some(Alarm { text, remedy: remedy.advise(".") })
 }
 
 /// The remedy for a node's warning. Empty if the node's text has the command.
-pub(super) fn of_warning(warning: &Warning) -> String {
+pub(super) fn of_warning(warning: &Warning) -> Problem {
     match warning.kind.as_str() {
-        KIND_OUTDATED_COPY => String::new(),
-        KIND_PORT => format!(
-            "Stop the program that has the port, or unpublish it with 'skep service update \
-             --publish-rm TARGET_PORT SERVICE'. 'skep service ls' shows which service has {}.",
-            warning.port
-        ),
-        KIND_KILL_SWITCH => format!(
-            "Once its settings are right, run 'skep service update --force {}'.",
-            argument(&warning.service)
-        ),
-        KIND_STALLED => {
-            "To start a stalled task afresh, run 'skep service update --force SERVICE'.".to_owned()
+        KIND_OUTDATED_COPY => Problem::default(),
+        KIND_PORT => Problem::default()
+            .mention(
+                "Stop the program that has the port, or unpublish it with",
+                "skep service update --publish-rm TARGET_PORT SERVICE",
+            )
+            .mention(".", "skep service ls")
+            .advise(format!(" shows which service has {}.", warning.port)),
+        KIND_KILL_SWITCH => {
+            let update = format!("skep service update --force {}", argument(&warning.service));
+            Problem::default().mention("Once its settings are right, run", update).advise(".")
         }
-        _ => "Correct the cause. If the warning stays, run 'systemctl restart skep' on the node; \
-              its containers keep running."
-            .to_owned(),
+        KIND_STALLED => Problem::default()
+            .mention("To start a stalled task afresh, run", "skep service update --force SERVICE")
+            .advise("."),
+        _ => Problem::default()
+            .mention("Correct the cause. If the warning stays, run", "systemctl restart skep")
+            .advise(" on the node; its containers keep running."),
     }
 }
 
@@ -143,10 +136,10 @@ mod tests {
 
     #[test]
     fn a_pointer_to_the_manual_or_a_listing_is_no_remedy() {
-        assert!(names_command("the node's copy is old: run 'skep volume move a pi2'"));
-        for text in ["see 'skep help standby'", "see 'skep service ps a'", "it's 'a b'", "skep rm"]
-        {
-            assert!(!names_command(text), "{text}");
+        let with = |command| Problem::new("the copy is old").mention("see", command);
+        assert!(names_command(&with("skep volume move a pi2")));
+        for problem in [with("skep help standby"), with("skep service ps a"), "skep rm".into()] {
+            assert!(!names_command(&problem), "{problem}");
         }
     }
 
@@ -154,7 +147,8 @@ mod tests {
     #[cfg(debug_assertions)]
     #[should_panic(expected = "names no command")]
     fn an_alarm_without_a_command_is_refused() {
-        Findings::new(1).add_named("new", Verdict::Problem, "a", "bad", "see 'skep help'");
+        let remedy = Problem::default().mention("See", "skep help");
+        Findings::new(1).add_named("new", Verdict::Problem, "a", "bad", remedy);
     }
 
     #[test]

@@ -296,7 +296,7 @@ fn reasons_of_different_nodes_are_equal() {
     let member = Member { id: "a".to_owned(), addr: "10.0.0.2".to_owned(), ..Member::default() };
     let unchecked = |status, message: &str| {
         let code = ErrorCode::decode("", message);
-        Unchecked::new(CliError::Daemon { status, code, message: message.to_owned() }, &member)
+        Unchecked::new(CliError::Daemon { status, code, problem: message.into() }, &member)
     };
     assert_eq!(
         unchecked(503, "node a is not available: 10.0.0.2:2377 does not respond"),

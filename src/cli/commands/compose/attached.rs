@@ -10,6 +10,7 @@ use skep_compose::project::Project;
 use skep_compose::stack::Stack;
 use skep_model::engine::service::Service;
 use skep_model::engine::state::RunState;
+use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
 use super::follower::{Follower, Outage, State, Style};
@@ -29,6 +30,7 @@ use crate::deploy::wait::snapshot::Snapshot;
 use crate::deploy::{cluster, deploy_observed};
 use crate::error::{CliError, exit_with, plain, report};
 use crate::live_view::{self, Mark};
+use crate::message::{own_name, own_names, with_own_names};
 use crate::output::age::parse_micros;
 use crate::output::task_pull;
 use crate::tasks::{ObservedTask, explain};
@@ -176,7 +178,7 @@ impl<'a> Attached<'a> {
             }
             (_, Some(key), None) => Err(plain(format!("service {key} has ended without a status"))),
             (None, ..) if !failing.is_empty() => {
-                Err(plain(format!("only failing services remained: {}", failing.join(", "))))
+                Err(plain(format!("only failing services remained: {}", own_names(&failing))))
             }
             _ => Ok(()),
         }
@@ -281,7 +283,7 @@ impl<'a> Attached<'a> {
         if task.verdict == Verdict::Failed {
             self.unstartable.entry(spec.name.clone()).or_insert_with(Instant::now);
         }
-        let error = format!("service {}: {}", spec.name, explain(task));
+        let error = format!("service {}: {}", own_name(&spec.name), with_own_names(&explain(task)));
         if task.status.err.is_empty() || self.errors.get(&spec.name) == Some(&error) {
             return Ok(());
         }
@@ -298,9 +300,12 @@ impl<'a> Attached<'a> {
             let old = self.previous.iter().find(|it| it.spec.name == *name);
             let is_undone = old.map_or(Ok(false), |old| replacement::undo(ctx, old, &now))?;
             let undone = if is_undone { replacement::UNDONE } else { "" };
-            lines.push(format!("a container of service {name} could not be started{undone}"));
+            lines.push(
+                Problem::new(format!("a container of service {name} could not be started{undone}"))
+                    .about(name),
+            );
         }
-        Ok(plain(lines.join("\n")))
+        Ok(plain(Problem::join(lines, "\n")))
     }
 
     fn handle_exit(

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use skep_base::{base64, escape};
 use skep_compose::translate::clean;
 use skep_model::engine::project::ProjectFiles;
-use skep_model::volume::argument;
+use skep_model::problem::{Problem, argument};
 
 use crate::args::compose::Checkout;
 use crate::context::Context;
@@ -21,7 +21,7 @@ const OUTSIDE: &str = "outside";
 
 pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     if args.project.is_empty() {
-        return Err(plain("name a project: see 'skep compose ls'"));
+        return Err(plain(Problem::new("name a project").run("see", "skep compose ls")));
     }
     let route = project_files::path(&args.project);
     let project: ProjectFiles = ctx.client.get(&route)?;

@@ -3,6 +3,7 @@
 use std::io::{self, IsTerminal};
 
 use skep_model::engine::state::RunState;
+use skep_model::problem::Problem;
 
 use super::down;
 use crate::args::compose::{Cp, Exec, ExecArgs, ProcessFlags};
@@ -73,9 +74,10 @@ pub(super) fn cp(args: &Cp, files: LoadOptions, ctx: &mut Context) -> Result<(),
         ids.extend(one_offs(&ctx.client, &project, &WITH_FILES)?);
     }
     if ids.is_empty() {
-        return Err(plain(format!(
-            "service {key:?} has no such container: see 'skep compose ps -a'"
-        )));
+        return Err(plain(
+            Problem::new(format!("service {key:?} has no such container"))
+                .run("see", "skep compose ps -a"),
+        ));
     }
     if ids.len() > 1 && args.source == "-" {
         return Err(plain("standard input can go to one replica only: choose it with --index"));
@@ -125,8 +127,9 @@ pub(super) fn wait(args: &Wait, mut project: Deployed, ctx: &mut Context) -> Res
         ctx.print_line(&format!("container {:?} exited with status code {status}", summary.id))?;
         worst = worst.max(Some(status));
     }
-    let status =
-        worst.ok_or_else(|| plain("no container to wait for: run 'skep compose up -d'"))?;
+    let status = worst.ok_or_else(|| {
+        plain(Problem::new("no container to wait for").run("run", "skep compose up -d"))
+    })?;
     if args.down_project {
         project.keys.clear();
         down::run(&<_>::default(), &project, &mut ctx.for_progress())?;
@@ -150,9 +153,10 @@ fn running(
     }
     if ids.is_empty() {
         let replica = index.map(|index| format!("replica {index} of ")).unwrap_or_default();
-        return Err(plain(format!(
-            "{replica}service {key:?} is not running: see 'skep compose ps -a'"
-        )));
+        return Err(plain(
+            Problem::new(format!("{replica}service {key:?} is not running"))
+                .run("see", "skep compose ps -a"),
+        ));
     }
     Ok(ids)
 }

@@ -8,6 +8,7 @@ use skep_compose::translate::default_image;
 use skep_model::engine::service::Service;
 use skep_model::image::reference::Reference;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use crate::args::compose::Down;
 use crate::client::{Client, encode, nodes};
@@ -45,7 +46,10 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
             removed.push(service);
         } else if project.keys.is_empty() {
             let flag = if is_inactive { "--profile" } else { "--remove-orphans" };
-            ctx.print_line(&format!("Keeping service {}: {flag} removes it", service.spec.name))?;
+            let name = &service.spec.name;
+            ctx.print_note(
+                &Problem::new(format!("Keeping service {name}: {flag} removes it")).about(name),
+            )?;
         }
     }
     stop::remove(ctx, &project.name, &removed, args.timeout)?;
@@ -146,15 +150,15 @@ fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliE
         let mut reported = BTreeSet::new();
         for name in names {
             let (verb, reason) = match remove_image(&node.client, name) {
-                Ok(()) => ("Removing", String::new()),
-                Err(CliError::Daemon { status: 403 | 409, message, .. }) => {
-                    ("Keeping", format!(": {message}"))
+                Ok(()) => ("Removing", Problem::default()),
+                Err(CliError::Daemon { status: 403 | 409, problem, .. }) => {
+                    ("Keeping", problem.prefixed(": "))
                 }
                 Err(error) if error.is_not_found() => continue,
                 Err(error) => return Err(error),
             };
             if reported.insert(tag_of(name)) {
-                ctx.print_line(&format!("{verb} image {name}{place}{reason}"))?;
+                ctx.print_note(&reason.prefixed(format!("{verb} image {name}{place}")))?;
             }
         }
     }

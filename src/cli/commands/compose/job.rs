@@ -4,6 +4,7 @@ use serde_json::json;
 use skep_compose::project::Project;
 use skep_compose::stack::{Origin, Service, Stack};
 use skep_compose::translate::{capability, escape_templates};
+use skep_model::data_name::DataName;
 use skep_model::engine::container_spec::{ContainerSpec, HealthConfig};
 use skep_model::engine::service::{PortConfig, ServiceSpec};
 use skep_model::engine::task::{RestartPolicy, Task};
@@ -144,7 +145,7 @@ pub(super) fn add_mounts(
             let is_checked = stack.external_volumes.iter().any(|it| it.0 == name);
             if definition.get("external").is_some() && !is_checked {
                 let (location, key) = (definition.location.clone(), format!("volumes.{key}"));
-                stack.external_volumes.push((name.to_owned(), Origin { location, key }));
+                stack.external_volumes.push((DataName::new(name), Origin { location, key }));
             }
         }
         let mounts = &mut container(&mut job.spec).mounts;

@@ -5,6 +5,7 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_compose::project::closure;
 use skep_compose::stack::Defaults;
 use skep_model::engine::service::Service;
+use skep_model::problem::Problem;
 
 use crate::args::compose::{Restart, Start};
 use crate::context::Context;
@@ -79,9 +80,10 @@ fn existing(project: &Deployed) -> Result<Vec<String>, CliError> {
     let missing =
         project.keys.iter().find(|key| selected.iter().all(|it| key_of(&it.spec) != *key));
     match missing.or(selected.is_empty().then_some(&project.name)) {
-        Some(name) => {
-            Err(plain(format!("{name} has no container to start: run 'skep compose up -d'")))
-        }
+        Some(name) => Err(plain(
+            Problem::new(format!("{name} has no container to start"))
+                .run("run", "skep compose up -d"),
+        )),
         None => Ok(selected.iter().map(|it| it.spec.name.clone()).collect()),
     }
 }
@@ -94,13 +96,20 @@ fn startable<'a>(
     let services: Vec<_> =
         project.services.iter().filter(|it| names.contains(&it.spec.name)).collect();
     match services.iter().find(|it| it.is_held()) {
-        Some(held) => Err(plain(format!(
-            "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
-             current file",
-            held.spec.name
-        ))),
+        Some(held) => Err(held_error(held)),
         None => Ok(services),
     }
+}
+
+/// The refusal to start or update a service that is held.
+pub(super) fn held_error(service: &Service) -> CliError {
+    let name = &service.spec.name;
+    plain(
+        Problem::new(format!("service {name} is held since the cluster was recovered"))
+            .about(name)
+            .mention("run", "skep compose up -d")
+            .advise(" with its current file"),
+    )
 }
 
 /// Starts the services that are down or in `options.restarted`, in the order of their dependencies.

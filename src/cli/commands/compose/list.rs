@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_base::escape;
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
@@ -25,7 +24,7 @@ use crate::error::{CliError, plain};
 use crate::node_warnings;
 use crate::output::age;
 use crate::output::format::{Listing, Row, row, with_labels};
-use crate::tasks::{ObservedTask, observe};
+use crate::tasks::{ObservedTask, error_of, observe};
 use crate::text::{capitalize, ellipsis, short_id};
 
 /// The states that a replica can have.
@@ -102,8 +101,7 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
                 && *desired_state == TaskState::Running
                 && !status.err.is_empty()
             {
-                let reason = escape::single_line(&status.err);
-                ctx.print_error(&format!("WARNING: {key}: {reason}"))?;
+                ctx.warn(&error_of(replica.task).single_line().prefixed(format!("{key}: ")))?;
             }
             let is_shown = if states.is_empty() {
                 args.all || replica.state != RunState::Exited
@@ -126,8 +124,7 @@ pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Re
     }
     if !args.quiet && !ctx.client.has_local_view() {
         let specs = project.services.iter().map(|it| &it.spec);
-        older_disk(&ctx.client, specs)
-            .map_or(Ok(()), |it| ctx.print_error(&format!("WARNING: {it}")))?;
+        older_disk(&ctx.client, specs).map_or(Ok(()), |problem| ctx.warn(&problem))?;
     }
     if args.services {
         return keys.iter().try_for_each(|key| ctx.print_line(key));
@@ -148,7 +145,7 @@ fn fetch_containers(
     for (node, list) in reachable.iter().zip(lists) {
         match list {
             Ok(list) => containers.extend(list),
-            Err(error) => ctx.print_error(&format!("WARNING: {}: {error}", node.hostname))?,
+            Err(error) => ctx.warn(&error.problem().prefixed(format!("{}: ", node.hostname)))?,
         }
     }
     Ok(containers)

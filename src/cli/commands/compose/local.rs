@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
+use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
 use crate::args::compose::ComposeCommand;
@@ -155,9 +156,10 @@ fn wait_until_healthy(
             Some(_) => "is not healthy",
             None => "has exited",
         };
-        Err(plain(format!(
-            "service {0} {cause}: see 'skep compose logs {0}'",
-            key_of(&service.spec)
-        )))
+        let key = key_of(&service.spec);
+        Err(plain(
+            Problem::new(format!("service {key} {cause}"))
+                .run("see", format!("skep compose logs {key}")),
+        ))
     })
 }

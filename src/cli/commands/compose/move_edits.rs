@@ -3,9 +3,9 @@
 //! The target makes the same comparison when it publishes the copy.
 
 use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::edits::{self, Edits};
 use skep_model::engine::project::ProjectGroup;
-use skep_model::volume::is_bind;
 
 use crate::client::Client;
 use crate::deploy::apply::bind_copy::BindCopy;
@@ -13,7 +13,7 @@ use crate::error::CliError;
 
 /// One line for each kind of difference in the bind `path`, to which no service writes.
 pub(super) fn describe(
-    path: &str,
+    path: &DataName,
     group: &ProjectGroup,
     client: &Client,
     target_client: &Client,
@@ -57,6 +57,6 @@ pub(super) fn describe(
 /// node does that by itself only for a plain move, and when a task starts.
 pub(super) fn record_baselines(group: &ProjectGroup, client: &Client) -> Result<(), CliError> {
     let node = client.on_node(&group.node_id);
-    let mut binds = group.read_only.iter().filter(|name| is_bind(name));
+    let mut binds = group.read_only.iter().filter(|name| name.is_bind());
     binds.try_for_each(|path| BindCopy::fetch(&node, path)?.record_baseline())
 }

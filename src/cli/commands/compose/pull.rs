@@ -57,7 +57,7 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
             if result.is_ok() { (Mark::Done, "Pulled") } else { (Mark::Failed, "Failed") };
         keys.iter().for_each(|key| live_view::advance(key, mark, state));
         if let Err(error) = result {
-            error::print(&format!("{name}: {error}"))?;
+            error::print(&error.problem().prefixed(format!("{name}: ")))?;
             has_failed |= !services()
                 .any(|(_, it)| it.get("build").is_some() && it.str_at("image") == Some(name));
         }

@@ -8,14 +8,14 @@ use std::time::Duration;
 use skep_base::api_access::ApiAccess;
 use skep_base::collections::BTreeSet;
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::DataStatus;
 use skep_model::label;
-use skep_model::local_data::contains;
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 
 use super::move_edits;
 use crate::args::compose_data::Move;
@@ -30,6 +30,7 @@ use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::{key_of, mounts};
 use crate::deploy::wait::new_tasks::{NewTasks, Restart};
 use crate::error::{CliError, plain};
+use crate::message::{own_name, with_own_names};
 use crate::output::architecture;
 use crate::poll::Poller;
 use crate::tasks::ObservedTask;
@@ -51,15 +52,20 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
     let to = &Target { client: ctx.client.on_node(&id), id, name: description.hostname };
     let (state, name) = (client.state_for_move(&to.id)?, &project.name);
     if project.services.is_empty() && state.groups.is_empty() {
-        return Err(plain(format!(
-            "project {name} has no service and no data: see 'skep compose ls'"
-        )));
+        return Err(plain(
+            Problem::new(format!("project {name} has no service and no data"))
+                .run("see", "skep compose ls"),
+        ));
     }
-    let refusal = |cause: String| {
-        plain(format!("cannot move project {name} to {}, so nothing was changed: {cause}", to.name))
+    let refusal = |cause: Problem| {
+        plain(cause.prefixed(format!(
+            "cannot move project {name} to {}, so nothing was changed: ",
+            to.name
+        )))
     };
     if !state.move_problems.is_empty() {
-        return Err(refusal(state.move_problems.join("\n")));
+        let problems = state.move_problems.iter().map(|text| state.details.of(text));
+        return Err(refusal(Problem::join(problems, "\n")));
     }
     let (groups, tasks) = (movable(&state, to), cluster::tasks(&ctx.client, name)?);
     let followers = Vec::from_iter(
@@ -70,19 +76,18 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
     let mut standbys = switchover::between(&ctx.client, None, Some(&to.id))?;
     standbys.retain(|standby| groups.iter().any(|it| switches(it, standby)));
     let staying = state.groups.iter().filter(|it| it.node_id != to.id && !it.obstacle.is_empty());
-    let staying = Vec::from_iter(staying.map(|it| {
-        format!("{} stays on {}, because {}.", it.data.join(", "), it.node_name, it.obstacle)
-    }));
+    let staying = Vec::from_iter(staying.map(describe_obstacle));
     if groups.is_empty() && restarted.is_empty() {
         if !staying.is_empty() && state.groups.iter().all(|it| it.node_id != to.id) {
-            return Err(refusal(staying.join("\n")));
+            return Err(refusal(Problem::join(staying, "\n")));
         }
-        staying.iter().try_for_each(|it| ctx.print_error(it))?;
+        staying.iter().try_for_each(|line| ctx.print_error(&with_own_names(line)))?;
     } else {
         let mut lines = vec![format!("Project {name} moves to {}:", to.name)];
         let data = describe_data(&groups, &standbys, &state, to, &ctx.client)
-            .map_err(|it| refusal(it.to_string()))?;
+            .map_err(|error| refusal(error.problem()))?;
         let services = describe_services(project, &groups, &restarted, to);
+        let staying = staying.iter().map(Problem::to_string);
         lines.extend(data.into_iter().chain(services).chain(staying).map(|it| format!("  {it}")));
         let sources = BTreeSet::from_iter(groups.iter().map(|it| &it.node_id));
         lines
@@ -100,6 +105,12 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
     move_followers(project, &followers, to, ctx)?;
     client.change(&ProjectChange { home: Some(to.name.clone()), ..<_>::default() })?;
     ctx.print_line(&format!("Project {name} is on {}", to.name))
+}
+
+fn describe_obstacle(group: &ProjectGroup) -> Problem {
+    let data = DataName::join(&group.data, ", ");
+    let obstacle = group.details.of(&group.obstacle).about_all(&group.data);
+    obstacle.prefixed(format!("{data} stays on {}, because ", group.node_name)).suffixed(".")
 }
 
 fn movable<'a>(state: &'a ProjectState, to: &Target) -> Vec<&'a ProjectGroup> {
@@ -128,10 +139,10 @@ fn describe_data(
     let (mut all, mut needs, host) = (Vec::new(), Vec::new(), &to.name);
     for group in groups {
         let standby = standbys.iter().find(|it| switches(group, it));
-        if let Some(Standby { problem, .. }) =
+        if let Some(Standby { problem, details, .. }) =
             standby.filter(|it| !it.can_copy && !it.problem.is_empty())
         {
-            return Err(plain(problem.clone()));
+            return Err(plain(details.of(problem)));
         }
         let sizes = match standby {
             Some(_) => vec![0; group.roots.len()],
@@ -147,21 +158,23 @@ fn describe_data(
     let (statuses, mut lines) = (data::check_space(&to.client, host, &needs)?, Vec::new());
     for (((name, bytes), status), (group, standby)) in needs.iter().zip(statuses).zip(all) {
         let (from, is_written) =
-            (&group.node_name, is_bind(name) && !group.read_only.contains(name));
-        let is_folder = state.folders.iter().any(|folder| folder.path == *name);
+            (&group.node_name, name.is_bind() && !group.read_only.contains(name));
+        let is_folder = state.folders.iter().any(|folder| *name == *folder.path);
         lines.push(match standby {
             Some(it) if it.excluded.contains(name) => format!("WARNING: {name} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
             Some(_) if is_written && is_folder => format!("{name} switches to its standby. The folder stays on {from}, with outdated data."),
             Some(_) if is_written => format!("{name} switches to its standby. Its files on {from} become the new standby."),
             Some(_) => format!("{name} switches from {from} to its standby."),
-            None if !is_bind(name) && status.has_content => {
-                return Err(plain(format!("{host} has another volume {name}: remove it with 'skep volume rm --node {host} {name}'")));
+            None if !name.is_bind() && status.has_content => {
+                let problem = Problem::new(format!("{host} has another volume {name}")).about(name);
+                let command = format!("skep volume rm --node {host} {name}");
+                return Err(plain(problem.run("remove it with", command)));
             }
             None if is_written && is_folder => format!("{name} ({}) is copied. The folder stays on {from}, with outdated data.", human_size_3(*bytes)),
             None if is_written => format!("{name} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
             None => format!("{name} ({}) is copied from {from}.", human_size_3(*bytes)),
         });
-        if !is_bind(name)
+        if !name.is_bind()
             || !status.has_content
             || standby.is_some_and(|it| it.excluded.contains(name))
         {
@@ -210,10 +223,12 @@ fn describe_services(
             .iter()
             .flat_map(|it| &it.devices)
             .map(|it| &it.path_on_host);
-        for path in binds.map(|it| &it.source).chain(devices).filter(|it| is_bind(it)) {
-            let is_moved = groups.iter().flat_map(|it| &it.roots).any(|root| contains(root, path));
-            let status =
-                || to.client.get::<DataStatus>(&format!("/skep/data?name={}", encode(path)));
+        let sources = binds.map(|it| &it.source).chain(devices).map(DataName::new);
+        for path in sources.filter(DataName::is_bind) {
+            let is_moved = groups.iter().flat_map(|it| &it.roots).any(|root| root.contains(&path));
+            let status = || {
+                to.client.get::<DataStatus>(&format!("/skep/data?name={}", encode(path.as_str())))
+            };
             if !is_moved && status().is_ok_and(|it| !it.exists) {
                 lines.push(format!(
                     "WARNING: service {} may stop working, because {} lacks {path}.",
@@ -253,7 +268,11 @@ fn move_followers(
     }
     let poller = Poller::every(POLL_INTERVAL).with_timeout(START_WAIT_MAX);
     for service in restarted {
-        ctx.print_error(&format!("Restarting service {} on {}", service.spec.name, to.name))?;
+        ctx.print_error(&format!(
+            "Restarting service {} on {}",
+            own_name(&service.spec.name),
+            to.name
+        ))?;
         wait_for_restart(project, service, to, poller, &ctx.client)?;
     }
     Ok(())
@@ -267,11 +286,15 @@ fn wait_for_restart(
     poller: Poller,
     client: &Client,
 ) -> Result<(), CliError> {
-    let failure = |cause: &str| {
-        plain(format!(
-            "service {0} does not run on {1}: {cause}: see 'skep service ps {0}'",
-            service.spec.name, to.name
-        ))
+    let name = &service.spec.name;
+    let failure = |cause: Problem| {
+        plain(
+            cause
+                .prefixed(format!("service {name} does not run on {}: ", to.name))
+                .about(name)
+                .next_remedy(": ")
+                .run("see", format!("skep service ps {name}")),
+        )
     };
     let mut new_tasks = NewTasks::default();
     poller.until_some(|| {
@@ -283,12 +306,14 @@ fn wait_for_restart(
         });
         let last_assigned = tasks.iter().rfind(|task| !task.node_id.is_empty());
         if last_assigned.is_some_and(|task| task.node_id != to.id) {
-            return Err(failure("the scheduler has chosen another node"));
+            return Err(failure("the scheduler has chosen another node".into()));
         }
         match new_tasks.restart(&current, &tasks) {
             Restart::Started => Ok(Some(())),
-            Restart::Failed(error) => Err(failure(&error)),
-            Restart::Waiting if poller.is_expired() => Err(failure("it has not started yet")),
+            Restart::Failed(error) => Err(failure(error)),
+            Restart::Waiting if poller.is_expired() => {
+                Err(failure("it has not started yet".into()))
+            }
             Restart::Waiting => Ok(None),
         }
     })

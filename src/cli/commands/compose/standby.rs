@@ -1,9 +1,10 @@
 //! `compose standby …`. The manager finds the project's data, and the leader does the work.
 
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 
 use crate::args::compose_data::{Rm, StandbyCommand};
 use crate::args::standby::{AddFlags, Ls};
@@ -29,8 +30,8 @@ pub(super) fn run(
 }
 
 /// The volume or path that the user means. A volume may have its name from the file.
-pub(super) fn resolve(name: &str, project: &str, state: &ProjectState) -> String {
-    let full = format!("{project}_{name}");
+pub(super) fn resolve(name: &str, project: &str, state: &ProjectState) -> DataName {
+    let full = DataName::new(format!("{project}_{name}"));
     let is_known = state.groups.iter().any(|it| it.data.contains(&full));
     if is_known { full } else { standby::normalize(name) }
 }
@@ -39,7 +40,7 @@ fn standbys(state: &ProjectState, ctx: &Context) -> Result<Vec<Standby>, CliErro
     let mut all = fetch(&ctx.client)?;
     let is_own = |it: &Standby| {
         let mut own = state.groups.iter().flat_map(|group| &group.data);
-        own.any(|name| it.data.iter().any(|copied| contains(copied, name)))
+        own.any(|name| it.data.iter().any(|copied| copied.contains(name)))
     };
     all.retain(|it| {
         it.state != StandbyState::Removing && (state.standby.ids.contains(&it.id) || is_own(it))
@@ -67,7 +68,7 @@ fn add(
         // The list of data changes only with the next round.
         let groups = state.groups.iter().filter(|it| it.node_id == standby.holder_id);
         let is_copied =
-            |name: &String| known.iter().any(|it| it.0 == standby.node_id && it.1.contains(name));
+            |name: &DataName| known.iter().any(|it| it.0 == standby.node_id && it.1.contains(name));
         let joining = groups
             .flat_map(|it| &it.roots)
             .filter(|it| state.standby.covered.contains(it) && !is_copied(it));
@@ -81,7 +82,7 @@ fn add(
     if let Some(standby) = added.iter().find(|it| it.settings.start_alone_after.is_some()) {
         standby::explain_start_alone(standby, flags.start_alone_after.is_some(), ctx)?;
     }
-    explain_left_out(&mut state.standby.left_out.iter().chain(&state.unclaimed), "standby", ctx)?;
+    explain_uncovered(&state, ctx)?;
     if added.is_empty() && !state.groups.is_empty() {
         return Err(plain(format!("project {name} has no data that another node can use")));
     } else if added.is_empty() {
@@ -128,10 +129,17 @@ fn list(args: &Ls, project: &ProjectClient, ctx: &mut Context) -> Result<(), Cli
     if args.quiet {
         return Ok(());
     }
-    let left_out = state.standby.left_out.iter().chain(&state.unclaimed);
-    explain_left_out(&mut left_out.filter(|_| !own.is_empty()), "standby", ctx)?;
-    let problem = Some(state.standby.problem).filter(|it| !it.is_empty());
-    problem.map_or(Ok(()), |it| ctx.print_error(&format!("WARNING: {it}")))
+    if !own.is_empty() {
+        explain_uncovered(&state, ctx)?;
+    }
+    let problem = state.standby.details.of(&state.standby.problem);
+    if problem.is_empty() { Ok(()) } else { ctx.warn(&problem) }
+}
+
+/// Names the project's data that no standby copies.
+fn explain_uncovered(state: &ProjectState, ctx: &mut Context) -> Result<(), CliError> {
+    explain_left_out(&mut state.standby.left_out.iter(), &state.standby.details, "standby", ctx)?;
+    explain_left_out(&mut state.unclaimed.iter(), &state.details, "standby", ctx)
 }
 
 fn remove(
@@ -143,7 +151,10 @@ fn remove(
     let state = project.state()?;
     let own = standbys(&state, ctx)?;
     if own.is_empty() && !state.standby.is_wanted && state.standby.problem.is_empty() {
-        return Err(plain(format!("project {name} has no standby: see 'skep volume standby ls'")));
+        return Err(plain(
+            Problem::new(format!("project {name} has no standby"))
+                .run("see", "skep volume standby ls"),
+        ));
     }
     standby::delete(&own, args.force || own.is_empty(), ctx)?;
     project.change(&ProjectChange {

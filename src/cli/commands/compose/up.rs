@@ -51,7 +51,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     let (project, mut stack) = load_stack(&files)?;
     let stored = project_files::collect(&project, &files, &ctx.client);
     if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
-        ctx.print_error(&format!("WARNING: {problem}"))?;
+        ctx.warn(&problem)?;
     }
     let record = ProjectClient::new(&ctx.client, &stack.name, &[]);
     if !args.trust_folder {

@@ -2,6 +2,7 @@
 
 use skep_model::engine::container::{ContainerSummary, MountPoint, SummaryPort};
 use skep_model::image::reference::strip_digest;
+use skep_model::problem::Problem;
 
 use crate::args::container::Ls;
 use crate::client::nodes::{self, NodeClient};
@@ -44,7 +45,7 @@ pub(super) fn run(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
             Ok(list) => containers.extend(list.into_iter().map(|it| (node, it))),
             // Every node rejects an invalid filter.
             Err(error @ CliError::Daemon { status: 400, .. }) => return Err(error),
-            Err(error) => errors.push(format!("{}: {error}", node.hostname)),
+            Err(error) => errors.push(error.problem().prefixed(format!("{}: ", node.hostname))),
         }
     }
     containers.sort_by_key(|(_, it)| std::cmp::Reverse(it.created));
@@ -64,9 +65,12 @@ fn select_nodes(names: &[String], ctx: &Context) -> Result<Vec<NodeClient>, CliE
     let is_named =
         |node: &NodeClient, name: &str| node.hostname == name || node.id.starts_with(name);
     if let Some(name) = names.iter().find(|name| !nodes.iter().any(|node| is_named(node, name))) {
-        return Err(plain(format!(
-            "no such reachable node: {name} (see 'skep node ls' on a manager)"
-        )));
+        return Err(plain(
+            Problem::new(format!("no such reachable node: {name}"))
+                .separated_by(" ")
+                .mention("(see", "skep node ls")
+                .advise(" on a manager)"),
+        ));
     }
     nodes.retain(|node| names.is_empty() || names.iter().any(|name| is_named(node, name)));
     Ok(nodes)

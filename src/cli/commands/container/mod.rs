@@ -150,7 +150,7 @@ fn for_each(containers: &[String], ctx: &mut Context, action: Action<'_>) -> Res
     for container in containers {
         match action(container, ctx) {
             Err(error @ (CliError::Daemon { .. } | CliError::Plain(_))) => {
-                errors.push(error.to_string())
+                errors.push(error.problem())
             }
             result => result?,
         }

@@ -6,6 +6,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::units::{bytes_size, human_size_3};
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::usage::{ContainerUsage, Usage};
+use skep_model::problem::Problem;
 
 use crate::args::usage::Stats;
 use crate::client::nodes::{self, NodeClient};
@@ -57,7 +58,7 @@ struct Round {
     /// Keyed by container ID.
     samples: BTreeMap<String, Sample>,
     /// One message for each node that did not respond.
-    errors: Vec<String>,
+    errors: Vec<Problem>,
 }
 
 /// Prints tables until the user interrupts it, or until all named containers have exited.
@@ -83,7 +84,7 @@ pub(super) fn run(args: &Stats, ctx: &mut Context) -> Result<(), CliError> {
             return report_errors(ctx, &current.errors);
         }
         ctx.flush()?;
-        current.errors.iter().try_for_each(|error| ctx.print_error(error))?;
+        current.errors.iter().try_for_each(|error| ctx.print_error(&error.to_string()))?;
         if !current.errors.is_empty() || listed_at.elapsed() >= NODE_LIST_INTERVAL {
             (nodes, listed_at) = (nodes::reachable(&ctx.client)?, Instant::now());
         }
@@ -114,7 +115,9 @@ fn poll(nodes: &[NodeClient], selected: &BTreeSet<String>) -> Round {
                     round.samples.insert(id, Sample { hostname, uptime_nanos, usage });
                 }
             }
-            Err(error) => round.errors.push(format!("{}: {error}", node.hostname)),
+            Err(error) => {
+                round.errors.push(error.problem().prefixed(format!("{}: ", node.hostname)))
+            }
         }
     }
     round

@@ -52,7 +52,7 @@ pub(super) fn stream(client: &Client, path: &str, socket: &TcpStream) -> io::Res
                 Err(error) => break json!({ "error": error.to_string() }),
             }
         },
-        Err(CliError::Daemon { message, .. }) => json!({ "error": message }),
+        Err(CliError::Daemon { problem, .. }) => json!({ "error": problem.to_string() }),
         Err(error) => json!({ "error": error.to_string() }),
     };
     send(&last)?;

@@ -139,13 +139,16 @@ fn fetch_workload(client: &Client, feed: &Feed) -> Result<Value, CliError> {
 fn describe(result: Result<(), CliError>) -> Value {
     let (condition, message) = match result {
         Ok(()) => return Value::Null,
-        Err(CliError::Daemon { code, message, .. }) => match code {
-            ErrorCode::NoLeader => ("no-quorum", message),
-            ErrorCode::NotManager => ("worker", message),
-            ErrorCode::NotInSwarm => ("no-swarm", message),
-            ErrorCode::Locked => ("locked", message),
-            _ => ("error", message),
-        },
+        Err(CliError::Daemon { code, problem, .. }) => {
+            let condition = match code {
+                ErrorCode::NoLeader => "no-quorum",
+                ErrorCode::NotManager => "worker",
+                ErrorCode::NotInSwarm => "no-swarm",
+                ErrorCode::Locked => "locked",
+                _ => "error",
+            };
+            (condition, problem.to_string())
+        }
         // serde's message can quote a value from the response.
         Err(CliError::BadJson(_)) => ("error", "The daemon's response is not valid.".to_owned()),
         Err(CliError::Connection { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => {

@@ -158,9 +158,9 @@ fn port(port: &PortConfig) -> String {
 fn recent(mut tasks: Vec<RatedTask<'_>>) -> Vec<RatedTask<'_>> {
     let mut history = BTreeMap::<_, usize>::new();
     tasks.retain(|rated| {
-        if rated.task.desired_state != TaskState::Shutdown
-            || rated.task.status.state == TaskState::Running
-        {
+        // A task that is lost with its node may still run.
+        let may_run = rated.verdict.has_process() || rated.verdict == Verdict::Lost;
+        if rated.task.desired_state != TaskState::Shutdown || may_run {
             return true;
         }
         let count = history.entry(rated.slot).or_default();

@@ -106,9 +106,8 @@ fn rate_unstarted(task: &Task, service: &Service, now: i64) -> Health {
 
 /// An error in a template quotes the template, which may be an environment value or a secret.
 fn error(task: &Task) -> String {
-    let text = &task.status.err;
-    if text.contains("expanding ") || text.contains("failed to expand ") {
+    if task.status.has_template_error() {
         return "cannot expand a template; 'skep service ps --no-trunc' shows why".to_owned();
     }
-    cause::lead_with_cause(text).trim_start_matches("task: ").to_owned()
+    cause::lead_with_cause(&task.status.err).trim_start_matches("task: ").to_owned()
 }

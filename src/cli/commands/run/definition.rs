@@ -7,6 +7,7 @@ use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::container_spec::Mount;
 use skep_model::engine::image::ImageInspect;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::volume::is_anonymous;
 
 use crate::args::image::Pull;
@@ -165,10 +166,12 @@ fn add_networks(
             || flags.ip6.is_some()
             || !flags.network_alias.is_empty()
         {
-            return Err(plain(format!(
-                "the network {first} allows no --ip, --network-alias or second network: use one \
-                 from 'skep network create'"
-            )));
+            return Err(plain(
+                Problem::new(format!(
+                    "the network {first} allows no --ip, --network-alias or second network"
+                ))
+                .run("use one from", "skep network create"),
+            ));
         }
         service["network_mode"] = json!(first);
         return Ok(());
@@ -209,7 +212,9 @@ fn complete_mounts(
             // No manager knows where such a volume is.
             if point.r#type == "volume" && (is_anonymous(&point.name) || point.name.is_empty()) {
                 let target = point.destination;
-                return Err(plain(format!("cannot share {target} of {other}: use 'skep cp'")));
+                return Err(plain(
+                    Problem::new(format!("cannot share {target} of {other}")).run("use", "skep cp"),
+                ));
             }
             let source = if point.name.is_empty() { point.source } else { point.name };
             let (target, read_only) = (point.destination, !point.rw || mode == "ro");

@@ -14,6 +14,7 @@ use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
 use skep_model::kind::StartMode;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use crate::args::container::{Attach, Start};
 use crate::args::run::{ContainerFlags, Create, Run};
@@ -124,10 +125,10 @@ fn check_level(client: &Client) -> Result<(), CliError> {
     if data::feature_level(client)? >= LEVEL {
         return Ok(());
     }
-    Err(plain(format!(
-        "this command needs feature level {LEVEL}: upgrade all nodes, then run 'skep upgrade \
-         --finalize'"
-    )))
+    Err(plain(
+        Problem::new(format!("this command needs feature level {LEVEL}"))
+            .run("upgrade all nodes, then run", "skep upgrade --finalize"),
+    ))
 }
 
 /// The service of a container that is its only one.
@@ -136,13 +137,15 @@ fn service_of(client: &Client, container: &ContainerInspect) -> Result<Service, 
     let service: Service = client.get(&format!("/services/{id}"))?;
     let name = &service.spec.name;
     match service.spec.mode.count() {
-        _ if !service.spec.kind().is_compose() => Err(plain(format!(
-            "the container belongs to service {name}: use the commands of 'skep service'"
-        ))),
+        _ if !service.spec.kind().is_compose() => Err(plain(
+            Problem::new(format!("the container belongs to service {name}"))
+                .run("use the commands of", "skep service"),
+        )),
         Some(1) => Ok(service),
-        _ => Err(plain(format!(
-            "the container is one of several of service {name}: use the commands of 'skep compose'"
-        ))),
+        _ => Err(plain(
+            Problem::new(format!("the container is one of several of service {name}"))
+                .run("use the commands of", "skep compose"),
+        )),
     }
 }
 

@@ -1,6 +1,7 @@
 //! `service scale`.
 
 use skep_base::units::parse_uint;
+use skep_model::problem::Problem;
 
 use super::{find, progress, update};
 use crate::args::service::Scale;
@@ -30,7 +31,7 @@ pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
                 scaled.push((id, name));
             }
             Err(CliError::Output(error)) => return Err(CliError::Output(error)),
-            Err(error) => errors.push(format!("{name}: {error}")),
+            Err(error) => errors.push(error.problem().prefixed(format!("{name}: "))),
         }
     }
     if !args.detach {
@@ -38,11 +39,11 @@ pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
             match progress::wait(ctx, id, name, false) {
                 Ok(()) => {}
                 Err(error @ CliError::Output(_)) => return Err(error),
-                Err(error) => errors.push(format!("{name}: {error}")),
+                Err(error) => errors.push(error.problem().prefixed(format!("{name}: "))),
             }
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }
 
 fn scale(ctx: &mut Context, name: &str, count: &str) -> Result<String, CliError> {

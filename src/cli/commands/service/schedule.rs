@@ -5,6 +5,7 @@ use std::time::Duration;
 use skep_base::escape;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
+use skep_model::problem::Problem;
 
 use super::{find, progress};
 use crate::args::service::Run;
@@ -21,7 +22,9 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
     let service = retry_on_conflict(|| {
         let mut service = find(&ctx.client, &args.service)?;
         if let Some(reason) = refusal(&service) {
-            return Err(plain(format!("cannot run service {}: {reason}", service.spec.name)));
+            return Err(plain(
+                reason.prefixed(format!("cannot run service {}: ", service.spec.name)),
+            ));
         }
         let counter = &mut service.spec.task_template.force_update;
         *counter = counter.wrapping_add(1);
@@ -36,14 +39,23 @@ pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
     }
 }
 
-fn refusal(service: &Service) -> Option<&'static str> {
+fn refusal(service: &Service) -> Option<Problem> {
     let is_held = service.is_held();
     let total = service.spec.mode.replicated_job.as_ref().and_then(|it| it.total_completions);
+    let because = |cause: &str| Problem::new(cause).separated_by("; ");
     match service.job_status {
-        None => Some("it is not a job; restart it with 'skep service update --force'"),
-        _ if service.spec.stopped => Some("it is stopped; use 'skep compose start' first"),
-        _ if total == Some(0) => Some("it is scaled to 0; use 'skep service scale' first"),
-        _ => is_held.then_some("it is held since the cluster was recovered; deploy it again first"),
+        None => Some(
+            because("it is not a job").mention("restart it with", "skep service update --force"),
+        ),
+        _ if service.spec.stopped => {
+            Some(because("it is stopped").mention("use", "skep compose start").advise(" first"))
+        }
+        _ if total == Some(0) => {
+            Some(because("it is scaled to 0").mention("use", "skep service scale").advise(" first"))
+        }
+        _ => is_held.then(|| {
+            because("it is held since the cluster was recovered").advise("deploy it again first")
+        }),
     }
 }
 
@@ -65,9 +77,10 @@ fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
         match service.runs() {
             Some(runs) if runs.running => Ok(None),
             Some(runs) if !runs.failed => Ok(Some(())),
-            _ => {
-                Err(plain(format!("the run failed: see 'skep service logs {}'", service.spec.name)))
-            }
+            _ => Err(plain(
+                Problem::new("the run failed")
+                    .run("see", format!("skep service logs {}", service.spec.name)),
+            )),
         }
     })
 }

@@ -1,12 +1,12 @@
 //! Lists, promotes and removes the copies that nodes have from an earlier swarm.
 
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::standby::{DetachedCopy, Standby};
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
-use skep_model::volume::{argument, describe};
 
 use super::{ask, fetch, names};
 use crate::args::standby::Promote;
@@ -37,7 +37,7 @@ pub(super) fn list_with_standbys(client: &Client) -> Result<Vec<Standby>, CliErr
 /// The detached copy that the user means, unless a standby matches.
 pub(super) fn find(
     client: &Client,
-    name: &str,
+    name: &DataName,
     node: Option<&str>,
 ) -> Result<Option<Detached>, CliError> {
     let is_meant = |standby: &Standby| {
@@ -51,21 +51,24 @@ pub(super) fn find(
     found.retain(|it| is_meant(&it.standby));
     if found.iter().any(|it| it.standby.node_id != found[0].standby.node_id) {
         let choices = Vec::from_iter(found.iter().map(|it| super::summary(&it.standby))).join(", ");
-        return Err(plain(format!("name a node with a standby of {}: {choices}", describe(name))));
+        return Err(plain(format!("name a node with a standby of {}: {choices}", name.describe())));
     }
     Ok(found.into_iter().min_by_key(|it| it.standby.age))
 }
 
 fn with_hint(error: CliError) -> CliError {
-    match error {
-        CliError::Daemon { code: ErrorCode::NotManager, .. } => error.with_suffix(
-            "\nIf the manager is lost, 'skep takeover' says how to use the copies on this worker.",
-        ),
-        CliError::Daemon { status: 503, .. } => error.with_suffix(
-            "\nIf the other machine is lost, 'skep takeover' uses the copies on this one.",
-        ),
-        error => error,
-    }
+    let (condition, effect) = match error {
+        CliError::Daemon { code: ErrorCode::NotManager, .. } => {
+            ("If the manager is lost,", " says how to use the copies on this worker.")
+        }
+        CliError::Daemon { status: 503, .. } => {
+            ("If the other machine is lost,", " uses the copies on this one.")
+        }
+        error => return error,
+    };
+    error.map_problem(|problem| {
+        problem.next_remedy("\n").mention(condition, "skep takeover").advise(effect)
+    })
 }
 
 /// A node that does not respond, or runs an older release, lists nothing.
@@ -108,7 +111,7 @@ impl Detached {
             ctx.print_error(&format!(
                 "WARNING: services have claimed another copy: to use this one, stop them and run \
                  'skep volume release --to {host} {}'",
-                argument(&claimed.name)
+                claimed.name.argument()
             ))?;
         }
         ctx.print_error(&format!("The data is now on {host}. Deploy its services."))
@@ -136,8 +139,8 @@ impl Detached {
             force,
             ctx,
         )?;
-        let path = format!("{PATH}?name={}&{query}", encode(name));
+        let path = format!("{PATH}?name={}&{query}", encode(name.as_str()));
         self.client.post_within::<String>(&path, PROMOTE_TIMEOUT_SECS)?;
-        ctx.print_line(name)
+        ctx.print_line(name.as_str())
     }
 }

@@ -2,12 +2,12 @@
 
 use skep_base::escape;
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
 use skep_model::engine::standby::{RestorePoint, Standby};
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
-use skep_model::volume::{argument, describe};
 
 use super::{PATH, ask, fetch, find, names, normalize, services, watch};
 use crate::args::standby::{History, Restore};
@@ -15,8 +15,10 @@ use crate::client::{Client, encode};
 use crate::commands::service::logs::parse_time;
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::message::{own_names, with_own_names};
 use crate::output::age;
 use crate::output::format::{Listing, Row, row};
+use crate::output::standby::last_error;
 
 /// How long the CLI waits for a new volume.
 const COPY_TIMEOUT_SECS: u64 = 24 * 3_600;
@@ -31,15 +33,15 @@ const LISTING: Listing<'_> = Listing {
 struct Points {
     client: Client,
     node: String,
-    name: String,
+    name: DataName,
     path: String,
     /// Oldest first, and never empty.
     all: Vec<RestorePoint>,
 }
 
 impl Points {
-    fn fetch(client: &Client, name: &str, node: Option<&str>) -> Result<Self, CliError> {
-        let path = format!("/skep/restore-points?name={}", encode(name));
+    fn fetch(client: &Client, name: &DataName, node: Option<&str>) -> Result<Self, CliError> {
+        let path = format!("/skep/restore-points?name={}", encode(name.as_str()));
         let (client, node) = if node == Some("self") {
             (client.clone(), "this node".to_owned())
         } else {
@@ -58,12 +60,13 @@ impl Points {
         };
         let all: Vec<RestorePoint> = client.get(&path)?;
         if all.is_empty() {
-            return Err(plain(format!(
-                "{node} has no restore point of {}: see 'skep volume standby ls'",
-                describe(name)
-            )));
+            return Err(plain(
+                Problem::new(format!("{node} has no restore point of {}", name.describe()))
+                    .about(name)
+                    .run("see", "skep volume standby ls"),
+            ));
         }
-        Ok(Self { client, node, name: name.to_owned(), path, all })
+        Ok(Self { client, node, name: name.clone(), path, all })
     }
 
     fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
@@ -74,11 +77,13 @@ impl Points {
             age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
         });
         found.ok_or_else(|| {
-            plain(format!(
-                "the oldest restore point is of {}: see 'skep volume history {}'",
-                local_time(&self.all[0]),
-                argument(&self.name)
-            ))
+            plain(
+                Problem::new(format!(
+                    "the oldest restore point is of {}",
+                    local_time(&self.all[0])
+                ))
+                .run("see", format!("skep volume history {}", self.name.argument())),
+            )
         })
     }
 }
@@ -100,10 +105,10 @@ pub(in crate::commands) fn list(args: &History, ctx: &mut Context) -> Result<(),
 pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<(), CliError> {
     let (name, node) = (normalize(&args.volume), args.node.as_deref());
     if args.at.is_none() && args.into.is_none() {
-        return Err(plain(format!(
-            "choose a restore point with --at: see 'skep volume history {}'",
-            argument(&name)
-        )));
+        return Err(plain(
+            Problem::new("choose a restore point with --at")
+                .run("see", format!("skep volume history {}", name.argument())),
+        ));
     }
     if args.allow_damaged && args.into.is_none() {
         return Err(plain("--allow-damaged needs --into"));
@@ -130,12 +135,11 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     for member in &standby.data {
         let points = Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all;
         if points.iter().any(|it| it.number == number) {
-            reverted.push(member.as_str());
+            reverted.push(member);
         } else {
-            ctx.print_error(&format!(
-                "The restore point lacks {}, which stays as it is.",
-                describe(member)
-            ))?;
+            let text =
+                format!("The restore point lacks {}, which stays as it is.", member.describe());
+            ctx.print_error(&with_own_names(&Problem::new(text).about(member)))?;
         }
     }
     let mut question = vec![format!(
@@ -149,26 +153,26 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     let last = watch(&standby, &|it| it.state != StandbyState::Restoring, ctx)?
         .filter(|it| !matches!(it.state, StandbyState::Removing | StandbyState::Promoting));
     let error =
-        last.map_or_else(|| "the standby was removed or promoted".to_owned(), |it| it.error);
+        last.map_or_else(|| "the standby was removed or promoted".into(), |it| last_error(&it));
     if !error.is_empty() {
-        return Err(plain(format!("the restore failed: {}", escape::single_line(&error))));
+        return Err(plain(error.prefixed("the restore failed: ")));
     }
     let points = Points::fetch(&ctx.client, &name, node).map(|it| it.all).unwrap_or_default();
     if let Some(point) = points.iter().rfind(|it| it.reason == Reason::Restore.as_str()) {
         ctx.print_error(&format!("To undo this, restore again with --at {}", local_time(point)))?;
     }
     services::wait_for_start(&standby, &standby.holder_id, ctx)?;
-    ctx.print_line(&name)
+    ctx.print_note(&Problem::new(name.as_str()).about(&name))
 }
 
 /// Names the configuration binds that a restore of the `reverted` members replaces with the data.
 fn configuration_warning(
     standby: &Standby,
-    reverted: &[&str],
+    reverted: &[&DataName],
     client: &Client,
 ) -> Result<Option<String>, CliError> {
     let ClusterVolumeList { mut binds, .. } = client.get("/skep/volumes")?;
-    let member_of = |path: &str| reverted.iter().find(|member| contains(member, path));
+    let member_of = |path: &DataName| reverted.iter().find(|member| member.contains(path));
     binds.retain(|bind| {
         bind.claimed
             && !bind.written
@@ -178,15 +182,15 @@ fn configuration_warning(
     let Some(example) = binds.first().and_then(|bind| member_of(&bind.name)) else {
         return Ok(None);
     };
-    let paths = Vec::from_iter(binds.iter().map(|bind| escape::single_line(&bind.name)));
+    let paths = own_names(binds.iter().map(|bind| &bind.name));
     Ok(Some(format!(
         "WARNING: this also reverts the configuration in {}. All later edits of these files on {} \
          are replaced.\nTo get them back afterwards, copy them from the new restore point into a \
          volume on {}, for example with 'skep volume restore --at TIME --into NAME {}'.",
-        paths.join(", "),
+        escape::single_line(&paths),
         standby.holder_name,
         standby.node_name,
-        escape::single_line(&argument(example))
+        escape::single_line(&example.argument())
     )))
 }
 

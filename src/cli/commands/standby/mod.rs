@@ -7,17 +7,19 @@ mod services;
 pub(super) mod switchover;
 
 use std::cell::Cell;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use skep_base::escape;
 use skep_base::units::{bytes_size, human_size_3};
+use skep_model::data_name::{DataKind, DataName};
 use skep_model::engine::node::Node;
 use skep_model::engine::standby::{Standby, StandbyRequest, StandbySettings};
 use skep_model::engine::state::StandbyState;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::standby::FailureKind;
 use skep_model::standby::{EXCLUSION_LEVEL, Settings};
-use skep_model::volume::{describe, is_bind};
 
 pub(super) use self::promote::{promote, promote_after_loss};
 use crate::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
@@ -27,11 +29,12 @@ use crate::client::standbys::{PATH, fetch};
 use crate::client::{Client, encode};
 use crate::context::{Context, confirm};
 use crate::error::{CliError, plain};
+use crate::message::with_own_names;
 use crate::output::architecture;
 use crate::output::format::{Listing, Row, row};
 use crate::output::standby::{
-    duration, explain_exclusions, explain_lease, names, warn_if_no_failover, warn_if_stalled,
-    warn_if_worker,
+    duration, explain_exclusions, explain_lease, names, problem, warn_if_no_failover,
+    warn_if_stalled, warn_if_worker,
 };
 use crate::poll::Poller;
 use crate::text::capitalize;
@@ -82,7 +85,7 @@ pub(super) fn list(args: &Ls, standbys: &[Standby], ctx: &mut Context) -> Result
 /// The request without a name. `resolve` gives the volume or path that the user means.
 pub(super) fn request(
     flags: &AddFlags,
-    resolve: &dyn Fn(&str) -> String,
+    resolve: &dyn Fn(&str) -> DataName,
     client: &Client,
 ) -> Result<StandbyRequest, CliError> {
     let set = |flag: Option<i64>| {
@@ -107,6 +110,7 @@ pub(super) fn request(
 fn print_notices(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     standby.notices.iter().try_for_each(|notice| {
         let (data, node) = (names(standby), &standby.node_name);
+        let notice = with_own_names(&standby.details.of(notice));
         ctx.print_error(&escape::single_line(&format!(
             "WARNING: the standby of {data} on {node}: {notice}"
         )))
@@ -143,7 +147,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     } else {
         check_promotable(&added)?;
     }
-    ctx.print_line(&name)
+    ctx.print_line(name.as_str())
 }
 
 pub(super) fn explain_added(
@@ -196,7 +200,7 @@ pub(super) fn explain_start_alone(
 /// Waits until the standby has a complete copy that includes `data`.
 pub(super) fn wait_for_copy(
     standby: &Standby,
-    data: &[String],
+    data: &[DataName],
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
@@ -215,10 +219,7 @@ pub(super) fn wait_for_copy(
     if is_complete(&last) {
         return ctx.print_error(&format!("The copy on {} is complete.", last.node_name));
     }
-    Err(plain(format!(
-        "the first copy fails, and is being retried: {}",
-        escape::single_line(&last.problem)
-    )))
+    Err(plain(problem(&last).prefixed("the first copy fails, and is being retried: ")))
 }
 
 /// Fails if the standby's node has found that it could not put the copy in its place.
@@ -226,18 +227,22 @@ pub(super) fn check_promotable(standby: &Standby) -> Result<(), CliError> {
     if standby.destination_problem.is_empty() {
         return Ok(());
     }
-    Err(plain(format!(
-        "the standby gets its rounds, but a promotion would fail: {}",
-        escape::single_line(&standby.destination_problem)
-    )))
+    Err(plain(
+        standby
+            .details
+            .of(&standby.destination_problem)
+            .single_line()
+            .prefixed("the standby gets its rounds, but a promotion would fail: "),
+    ))
 }
 
 /// Refuses exclusions that an older daemon would ignore.
 fn send_add(client: &Client, request: &StandbyRequest) -> Result<(), CliError> {
     if !request.exclude.is_empty() && feature_level(client)? < EXCLUSION_LEVEL {
-        return Err(plain(format!(
-            "excluding data needs feature level {EXCLUSION_LEVEL}: see 'skep help upgrading'"
-        )));
+        return Err(plain(
+            Problem::new(format!("excluding data needs feature level {EXCLUSION_LEVEL}"))
+                .run("see", "skep help upgrading"),
+        ));
     }
     client.post(PATH, request).map(drop)
 }
@@ -249,13 +254,14 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     }
     let standby = find(&ctx.client, &name, args.node.as_deref())?;
     delete(&[standby], args.force, ctx)?;
-    ctx.print_line(&name)
+    ctx.print_line(name.as_str())
 }
 
 pub(super) fn delete(standbys: &[Standby], force: bool, ctx: &mut Context) -> Result<(), CliError> {
     let warning = |standby: &Standby| {
+        let data = DataName::join(&standby.data, ", ");
         let (data, node, problem) =
-            (names(standby), &standby.node_name, escape::single_line(&standby.problem));
+            (escape::single_line(&data), &standby.node_name, problem(standby));
         let is_last = !standby.can_copy && !problem.is_empty();
         let risk = if is_last {
             format!("\nIt may be the only intact copy: {problem}")
@@ -275,7 +281,7 @@ pub(super) fn delete(standbys: &[Standby], force: bool, ctx: &mut Context) -> Re
         if let Some(left) = watch(standby, &|it| !it.problem.is_empty(), ctx)? {
             ctx.print_error(&format!(
                 "The copy will be deleted later: {}",
-                escape::single_line(&left.problem)
+                with_own_names(&problem(&left))
             ))?;
         }
     }
@@ -318,32 +324,35 @@ fn watch(
                 if !(current.can_copy || is_answered || current.problem.is_empty())
                     && current.problem != printed
                 {
-                    ctx.print_error(&format!(
-                        "Waiting: {}",
-                        escape::single_line(&current.problem)
-                    ))?;
+                    ctx.print_error(&format!("Waiting: {}", with_own_names(&problem(&current))))?;
                     printed = current.problem;
                 }
             }
             Ok(last) => return Ok(Some(last)),
             Err(_) if responded.elapsed() < OUTAGE_MAX => {}
             Err(error) => {
-                return Err(plain(format!(
-                    "{error}\nServices that this command has stopped wait until the swarm has a \
-                     leader, which then finishes or undoes it: see 'skep volume standby ls'"
-                )));
+                return Err(plain(
+                    error
+                        .problem()
+                        .suffixed(
+                            "\nServices that this command has stopped wait until the swarm has a \
+                             leader, which then finishes or undoes it",
+                        )
+                        .next_remedy(": ")
+                        .run("see", "skep volume standby ls"),
+                ));
             }
         }
         Ok(None)
     })
 }
 
-fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliError> {
+fn find(client: &Client, name: &DataName, node: Option<&str>) -> Result<Standby, CliError> {
     let mut found = fetch(client)?;
     // A standby keeps its name when its group stops mounting that data.
     let is_covered = found.iter().any(|it| it.covers(name));
     found.retain(|it| {
-        (it.covers(name) || (it.name == name && !is_covered)) && it.state != StandbyState::Removing
+        (it.covers(name) || (it.name == *name && !is_covered)) && it.state != StandbyState::Removing
     });
     let choices = found.iter().map(summary).collect::<Vec<_>>().join(", ");
     // A removed node can be named only by its ID.
@@ -352,13 +361,16 @@ fn find(client: &Client, name: &str, node: Option<&str>) -> Result<Standby, CliE
         found.retain(|it| it.node_id == id);
     }
     // Groups that have merged may have several standbys on one node.
-    if let Some(at) = found.iter().position(|it| it.name == name) {
+    if let Some(at) = found.iter().position(|it| it.name == *name) {
         found[at..].reverse();
     }
     match found.pop() {
         Some(standby) if found.iter().all(|it| it.node_id == standby.node_id) => Ok(standby),
         _ if choices.is_empty() => Err(no_standby(name)),
-        _ => Err(plain(format!("name a node with a standby of {}: {choices}", describe(name)))),
+        _ => Err(plain(
+            Problem::new(format!("name a node with a standby of {}: {choices}", name.describe()))
+                .about(name),
+        )),
     }
 }
 
@@ -367,26 +379,31 @@ pub(super) fn node_id(client: &Client, node: Option<&str>) -> Result<Option<Stri
     Ok(Some(client.get::<Node>(&format!("/nodes/{}", encode(&resolve_node(client, node)?)))?.id))
 }
 
-fn no_standby(name: &str) -> CliError {
-    if !is_bind(name) && std::path::Path::new(name).exists() {
+fn no_standby(name: &DataName) -> CliError {
+    if matches!(name.kind(), DataKind::Volume(volume) if Path::new(volume).exists()) {
         return plain(format!("no volume {name} has a standby: for the path, write ./{name}"));
     }
-    plain(format!("{} has no standby: see 'skep volume standby ls'", describe(name)))
+    plain(
+        Problem::new(format!("{} has no standby", name.describe()))
+            .about(name)
+            .run("see", "skep volume standby ls"),
+    )
 }
 
 /// The name of a volume, or the absolute path of a bind source.
-pub(super) fn normalize(name: &str) -> String {
-    if is_bind(name) {
-        return clean_path(name);
+pub(super) fn normalize(name: &str) -> DataName {
+    let typed = DataName::new(name);
+    if typed.is_bind() {
+        return DataName::new(clean_path(name));
     }
     let is_relative = name.starts_with('.') || name.contains('/');
     let Some(mut path) = std::env::current_dir().ok().filter(|_| is_relative) else {
-        return name.to_owned();
+        return typed;
     };
     for part in name.split('/') {
         if part == ".." { _ = path.pop() } else { path.push(part) }
     }
-    clean_path(&path.to_string_lossy())
+    DataName::new(clean_path(&path.to_string_lossy()))
 }
 
 fn standby_row(standby: &Standby) -> Row {
@@ -398,9 +415,9 @@ fn standby_row(standby: &Standby) -> Row {
     let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);
     let delay = |nanos: Option<u64>| nanos.map_or_else(|| "never".to_owned(), |_| duration(nanos));
     row([
-        ("Name", standby.name.clone()),
-        ("Volumes", standby.data.join(",")),
-        ("Excluded", standby.excluded.join(",")),
+        ("Name", standby.name.to_string()),
+        ("Volumes", DataName::join(&standby.data, ",")),
+        ("Excluded", DataName::join(&standby.excluded, ",")),
         ("From", standby.holder_name.clone()),
         ("Node", standby.node_name.clone()),
         ("NodeID", standby.node_id.clone()),

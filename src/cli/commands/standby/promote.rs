@@ -5,14 +5,15 @@ use skep_model::engine::node::Node;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
-use skep_model::volume::argument;
 
 use super::{PATH, age, ask, fetch, find, names, normalize, switchover, watch};
 use crate::args::standby::Promote;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::output::architecture;
+use crate::output::standby::{last_error, problem};
 
 /// Whether a promotion may lose the writes since the last round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,22 +42,23 @@ impl Loss {
 #[derive(Debug)]
 pub(super) struct Failure {
     kind: FailureKind,
-    cause: String,
+    cause: Problem,
 }
 
 impl Failure {
-    pub(super) const fn other(cause: String) -> Self {
+    pub(super) const fn other(cause: Problem) -> Self {
         Self { kind: FailureKind::Other, cause }
     }
 
     /// The cause, with its remedy.
-    pub(super) fn explain(&self, standby: &Standby) -> String {
-        let cause = escape::single_line(&self.cause);
+    pub(super) fn explain(&self, standby: &Standby) -> Problem {
+        let cause = self.cause.clone().single_line();
         if self.kind != FailureKind::ContentMismatch {
-            return cause.to_string();
+            return cause;
         }
-        let (name, node) = (argument(&standby.name), &standby.node_name);
-        format!("{cause} ('skep volume promote --allow-damaged {name} {node}')")
+        let (name, node) = (standby.name.argument(), &standby.node_name);
+        let command = format!("skep volume promote --allow-damaged {name} {node}");
+        cause.next_remedy(" ").mention("(", command).advise(")")
     }
 }
 
@@ -79,9 +81,10 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
     stalled_reversal(&standby).map_or(Ok(()), |it| Err(plain(it)))?;
     let (from, to) = (&standby.holder_name, &standby.node_name);
     if standby.state == StandbyState::Incomplete {
-        return Err(plain(format!(
-            "the first copy on {to} is not complete: see 'skep volume standby ls'"
-        )));
+        return Err(plain(
+            Problem::new(format!("the first copy on {to} is not complete"))
+                .run("see", "skep volume standby ls"),
+        ));
     }
     let allow_damaged = args.allow_damaged;
     let is_damaged = !may_lose_writes(standby.problem_kind(), allow_damaged);
@@ -127,19 +130,19 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
         let has_own_remedy =
             matches!(first.kind, FailureKind::ContentMismatch | FailureKind::Destination);
         if is_damaged && !has_own_remedy {
-            *first = Failure { kind: standby.problem_kind(), cause: standby.problem.clone() };
+            *first = Failure { kind: standby.problem_kind(), cause: problem(&standby) };
         }
         if may_retry && may_lose_writes(first.kind, allow_damaged) {
-            ctx.print_error(&warning(&first.cause))?;
+            ctx.print_error(&warning(&first.cause.to_string()))?;
             loss = accepted;
             failure = attempt(&standby, Some(loss), false, ctx)?;
         }
     }
     if let Some(failure) = failure {
-        return Err(plain(format!("the standby was not promoted: {}", failure.explain(&standby))));
+        return Err(plain(failure.explain(&standby).prefixed("the standby was not promoted: ")));
     }
     switchover::finish(&standby, loss == Loss::Refused, ctx)?;
-    ctx.print_line(&name)
+    ctx.print_line(name.as_str())
 }
 
 /// Waits while the old holder of a switchover turns its files into the copy, unless that stalls.
@@ -148,10 +151,9 @@ fn after_reversal(standby: Standby, ctx: &mut Context) -> Result<Standby, CliErr
         .unwrap_or(standby))
 }
 
-fn stalled_reversal(standby: &Standby) -> Option<String> {
-    let problem = escape::single_line(&standby.problem);
+fn stalled_reversal(standby: &Standby) -> Option<Problem> {
     (standby.state == StandbyState::Reversing)
-        .then(|| format!("a switchover has not finished: {problem}"))
+        .then(|| problem(standby).prefixed("a switchover has not finished: "))
 }
 
 /// Returns why the standby was not promoted. With `needs_holder`, stops waiting if that node fails.
@@ -182,28 +184,30 @@ pub(super) fn attempt(
         return Ok(None);
     }
     let is_rolled_back = |it: &&Standby| it.node_id == standby.node_id && !it.error.is_empty();
-    if let Some(Standby { error, holder_name, .. }) = successors.iter().find(is_rolled_back) {
-        let cause = format!("{error}. The services continue on {holder_name}, with all their data");
+    if let Some(successor) = successors.iter().find(is_rolled_back) {
+        let outcome =
+            format!(". The services continue on {}, with all their data", successor.holder_name);
+        let cause = last_error(successor).suffixed(&outcome);
         return Ok(Some(Failure { kind: FailureKind::Destination, cause }));
     }
     Ok(Some(match (refusal, last) {
         (_, Some(it)) if !it.error.is_empty() && it.state == StandbyState::Promoting => {
-            let cause = format!(
-                "{}. The services wait, and the promotion continues by itself once {} can store the \
+            let cause = last_error(&it).suffixed(&format!(
+                ". The services wait, and the promotion continues by itself once {} can store the \
                  files: remove that cause, or mount another disk in that place",
-                it.error, it.node_name
-            );
+                it.node_name
+            ));
             Failure { kind: FailureKind::Destination, cause }
         }
         (None, Some(it)) if !it.error.is_empty() => {
-            Failure { kind: it.error_kind(), cause: it.error }
+            Failure { kind: it.error_kind(), cause: last_error(&it) }
         }
-        (Some(refusal), _) => Failure::other(refusal.to_string()),
-        (None, None) => Failure::other("it was removed".to_owned()),
+        (Some(refusal), _) => Failure::other(refusal.problem()),
+        (None, None) => Failure::other("it was removed".into()),
         (None, Some(it)) if it.state == StandbyState::Promoting => {
-            Failure::other(format!("{} is not connected", it.holder_name))
+            Failure::other(format!("{} is not connected", it.holder_name).into())
         }
-        (None, Some(it)) => Failure::other(format!("it is {}", it.state)),
+        (None, Some(it)) => Failure::other(format!("it is {}", it.state).into()),
     }))
 }
 
@@ -212,7 +216,7 @@ pub(in crate::commands) fn promote_after_loss(
     id: &str,
     allow_damaged: bool,
     ctx: &mut Context,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<Problem>, CliError> {
     let mut failure = None;
     // A new epoch aborts an earlier promotion, and the standby's node may still be reconnecting.
     for delay in [0, 3] {

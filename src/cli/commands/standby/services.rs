@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use skep_base::escape;
 use skep_model::engine::restore::RestoreStatus;
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::ClusterVolumeList;
+use skep_model::problem::Problem;
 
 use super::POLL_INTERVAL;
 use crate::client::Client;
@@ -37,21 +37,27 @@ pub(super) fn wait_for_start(
     for service in services {
         let current: Service = ctx.client.get(&format!("/services/{service}"))?;
         if current.is_held() {
-            return Err(plain(format!(
-                "service {service} is held since the swarm was restored: deploy or update it to start it"
-            )));
+            return Err(plain(
+                Problem::new(format!(
+                    "service {service} is held since the swarm was restored: deploy or update it \
+                     to start it"
+                ))
+                .about(&service),
+            ));
         }
         let last_obstacle = poller.until_some::<_, CliError>(|| {
             let obstacle = obstacle(&ctx.client, &current, node)?;
             Ok((obstacle.is_none() || poller.is_expired()).then_some(obstacle))
         })?;
         if let Some(error) = last_obstacle {
-            let text = format!("service {service} has not started");
-            let hint = format!("see 'skep service ps {service}'");
+            let problem =
+                Problem::new(format!("service {service} has not started")).about(&service);
+            let command = format!("skep service ps {service}");
             if !error.is_empty() {
-                return Err(plain(format!("{text}: {}: {hint}", escape::single_line(&error))));
+                let problem = problem.followed_by(": ", error.single_line());
+                return Err(plain(problem.next_remedy(": ").run("see", command)));
             }
-            ctx.print_error(&format!("WARNING: {text} yet: {hint}"))?;
+            ctx.warn(&problem.suffixed(" yet").run("see", command))?;
         }
     }
     // A service of the backup may not even have a task to wait for.
@@ -69,7 +75,7 @@ pub(super) fn wait_for_start(
 }
 
 /// `None` unless a task has yet to start.
-fn obstacle(client: &Client, service: &Service, node: &str) -> Result<Option<String>, CliError> {
+fn obstacle(client: &Client, service: &Service, node: &str) -> Result<Option<Problem>, CliError> {
     let tasks = tasks::fetch(client, &Filters::default().with("service", &service.id))?;
     // A restored leader keeps the old node's task while it waits for its workers.
     let has_moved = tasks.iter().any(|it| it.should_run() && it.node_id == node);

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use skep_base::escape;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
+use skep_model::problem::Problem;
 use skep_model::standby::PROMOTION_KIND_LEVEL;
 
 use super::promote::{Failure, Loss, attempt};
@@ -14,6 +14,8 @@ use crate::client::data::feature_level;
 use crate::commands::binds;
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::message::with_own_names;
+use crate::output::standby::{last_error, problem};
 
 /// How long the CLI waits for the first round in the new direction. The leader continues afterwards.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(15);
@@ -50,12 +52,12 @@ pub(in crate::commands) fn between(
 pub(in crate::commands) fn begin(
     standby: &Standby,
     ctx: &mut Context,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<Problem>, CliError> {
     let (data, from, to) = (names(standby), &standby.holder_name, &standby.node_name);
     if standby.state != StandbyState::Promoting {
         match ctx.client.post_empty(&Loss::Refused.path(standby)) {
-            Err(CliError::Daemon { status: 409, message, .. }) => {
-                return Ok(Some(refusal(standby, &Failure::other(message))));
+            Err(CliError::Daemon { status: 409, problem, .. }) => {
+                return Ok(Some(refusal(standby, &Failure::other(problem))));
             }
             result => drop(result?),
         }
@@ -73,13 +75,9 @@ pub(in crate::commands) fn wait(standby: &Standby, ctx: &mut Context) -> Result<
     }
 }
 
-fn refusal(standby: &Standby, failure: &Failure) -> String {
-    format!(
-        "cannot switch {} to the standby on {}: {}",
-        names(standby),
-        standby.node_name,
-        failure.explain(standby)
-    )
+fn refusal(standby: &Standby, failure: &Failure) -> Problem {
+    let (data, node) = (names(standby), &standby.node_name);
+    failure.explain(standby).prefixed(format!("cannot switch {data} to the standby on {node}: "))
 }
 
 /// What a switchover does.
@@ -111,7 +109,7 @@ pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Res
     if new.state == StandbyState::Reversing {
         ctx.print_error(&format!(
             "{from} becomes the standby later: {}",
-            escape::single_line(&new.problem)
+            with_own_names(&problem(&new))
         ))?;
     } else if is_lossless
         && new.error.is_empty()
@@ -129,7 +127,7 @@ pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Res
         ctx.print_error(&format!("{from} is now the standby: its old files have become the copy, with the restore points."))?;
     } else {
         if !new.error.is_empty() {
-            ctx.print_error(&format!("WARNING: {}", escape::single_line(&new.error)))?;
+            ctx.warn(&last_error(&new))?;
         }
         ctx.print_error(&format!("{from} keeps its old files until you remove them."))?;
         binds::explain_renames(&old.data, from, to, ctx)?;

@@ -10,6 +10,7 @@ use skep_model::engine::node::Node;
 use skep_model::engine::upgrade::{NodeUpgrade, PATH};
 use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 
 use super::release::{Release, ReleaseFile};
 use super::{POLL_INTERVAL, REJOIN_TIMEOUT, wait_until};
@@ -185,10 +186,8 @@ fn stage(release: &Release, targets: &[Target], ctx: &mut Context) -> Result<(),
         let bytes = release.read(file)?;
         let payload = Payload::Tar { reader: &mut &*bytes, source_name: &file.name };
         client.stream("PUT", &path, payload).map_err(|error| {
-            let reason = reason(error);
-            plain(format!(
-                "{name}: {reason}\nNo node was changed. Fix that, and run this command again."
-            ))
+            let problem = reason(error).prefixed(format!("{name}: "));
+            plain(problem.suffixed("\nNo node was changed. Fix that, and run this command again."))
         })?;
     }
     Ok(())
@@ -219,7 +218,7 @@ fn install(release: &Release, Target { client, file, .. }: &Target) -> Result<()
     if release.is_installed(&state) {
         return Ok(());
     }
-    started.map_err(reason)?;
+    started.map_err(|error| reason(error).to_string())?;
     Err(if state.error.is_empty() { "its upgrade was interrupted".to_owned() } else { state.error })
 }
 
@@ -239,10 +238,10 @@ fn wait_until_idle(client: &Client) -> Result<NodeUpgrade, String> {
     })
 }
 
-fn reason(error: CliError) -> String {
+fn reason(error: CliError) -> Problem {
     match error {
-        CliError::Daemon { message, .. } => message,
-        error => error.to_string(),
+        CliError::Daemon { problem, .. } => problem,
+        error => error.problem(),
     }
 }
 

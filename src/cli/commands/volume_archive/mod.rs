@@ -9,7 +9,6 @@ use std::os::fd::AsFd;
 use skep_archive::{ArchiveError, copy_backup};
 use skep_base::units::human_size;
 use skep_model::engine::volume::EXPORT_SIZE_HEADER;
-use skep_model::volume::describe;
 
 pub(super) use self::node::wait_until_listed;
 use super::standby::normalize;
@@ -41,7 +40,7 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);
     let request = format!(
         "/skep/volumes/{}/archive?noPause={}&noCopy={}",
-        encode(name),
+        encode(name.as_str()),
         args.no_pause,
         args.no_copy
     );
@@ -54,7 +53,8 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
     let output = file.as_ref().map_or(&stdout, AtomicFile::file);
     let copied = copy(&mut stream, output);
     stream.bar.clear();
-    copied.map_err(|reason| plain(format!("the export of {} failed: {reason}", describe(name))))?;
+    copied
+        .map_err(|reason| plain(format!("the export of {} failed: {reason}", name.describe())))?;
     file.map(AtomicFile::commit).transpose()?;
     if args.quiet || !io::stderr().is_terminal() {
         return Ok(());
@@ -92,7 +92,8 @@ pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
         error_line(&warning)?;
     }
     let mut reader = ProgressBar::new("Importing", total).quiet(args.quiet).reader(file);
-    let request = format!("/skep/volumes/{}/archive?replace={}", encode(name), args.replace);
+    let request =
+        format!("/skep/volumes/{}/archive?replace={}", encode(name.as_str()), args.replace);
     let payload = Payload::Tar { reader: &mut reader, source_name };
     let response = target.client.stream("PUT", &request, payload);
     drop(reader);
@@ -105,5 +106,5 @@ pub(super) fn import(args: &Import, ctx: &mut Context) -> Result<(), CliError> {
             target.hostname
         ))?;
     }
-    ctx.print_line(name)
+    ctx.print_line(name.as_str())
 }

@@ -1,16 +1,16 @@
 //! Chooses the node on which a volume is exported or imported.
 
 use std::convert::Infallible;
-use std::path::Path;
 use std::time::Duration;
 
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::state::CopyNodeState;
 use skep_model::engine::system::Info;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
-use skep_model::volume::argument;
+use skep_model::problem::Problem;
 
 use crate::client::{Client, encode};
 use crate::error::{CliError, error_line, plain};
@@ -38,7 +38,7 @@ pub(super) struct Target {
 /// daemon's own node. Only a manager with a leader can choose another node.
 pub(super) fn choose(
     client: &Client,
-    volume: &str,
+    volume: &DataName,
     requested: Option<&str>,
     is_import: bool,
 ) -> Result<Target, CliError> {
@@ -62,12 +62,12 @@ pub(super) fn choose(
     let listed: ClusterVolumeList = client.get("/skep/volumes")?;
     crate::commands::binds::check_not_meant(volume, &listed)?;
     let mut copies = listed.volumes;
-    copies.retain(|copy| copy.name == volume);
+    copies.retain(|copy| copy.name == *volume);
     // A path is on the node of the innermost claim around it.
     let mut binds = listed.binds;
-    binds.retain(|it| it.claimed && Path::new(volume).starts_with(&it.name));
-    let innermost = binds.iter().map(|it| it.name.len()).max();
-    copies.extend(binds.into_iter().filter(|it| Some(it.name.len()) == innermost));
+    binds.retain(|it| it.claimed && it.name.contains(volume));
+    let innermost = binds.iter().map(|it| it.name.as_str().len()).max();
+    copies.extend(binds.into_iter().filter(|it| Some(it.name.as_str().len()) == innermost));
     if copies.iter().any(|copy| copy.claimed) {
         copies.retain(|copy| copy.claimed);
     }
@@ -95,15 +95,15 @@ pub(super) fn choose(
     };
     if matches!(state, CopyNodeState::Down | CopyNodeState::Removed) {
         let has_claim = copies.iter().any(|copy| copy.claimed && copy.node_id == id);
-        let release = format!(
-            ". After an import there, run 'skep volume release --to NODE {arg}'",
-            arg = argument(volume)
-        );
-        return Err(plain(format!(
-            "volume {volume:?} cannot be reached on {hostname}, which is {state}: choose another \
-             node with --node{}",
-            if has_claim && is_import { &release } else { "" }
-        )));
+        let problem = Problem::new(format!(
+            "volume {volume:?} cannot be reached on {hostname}, which is {state}"
+        ))
+        .advise("choose another node with --node");
+        if has_claim && is_import {
+            let release = format!("skep volume release --to NODE {}", volume.argument());
+            return Err(plain(problem.mention(". After an import there, run", release)));
+        }
+        return Err(plain(problem));
     }
     let own = copies.iter().find(|copy| copy.node_id == id);
     let problem = own.map(|copy| copy.problem.clone()).unwrap_or_default();
@@ -117,13 +117,13 @@ pub(super) fn choose(
 
 impl Target {
     /// Why services may not see what is imported on this node.
-    pub(super) fn import_warning(&self, volume: &str) -> Option<String> {
+    pub(super) fn import_warning(&self, volume: &DataName) -> Option<String> {
         let (hostname, nodes) = (&self.hostname, node_names(&self.rivals));
         Some(if self.rivals.first()?.claimed {
             format!(
                 "WARNING: volume {volume:?} is claimed on {nodes}, so its services will not use \
                  the copy on {hostname} until you run 'skep volume release --to {hostname} {arg}'",
-                arg = argument(volume)
+                arg = volume.argument()
             )
         } else {
             format!(
@@ -135,7 +135,7 @@ impl Target {
 
     /// Waits until the leader lists this node's copy, because the scheduler ignores it until then.
     /// Returns false if the node is in a swarm and `manager` cannot confirm that.
-    pub(super) fn wait_until_listed(&self, manager: &Client, volume: &str) -> bool {
+    pub(super) fn wait_until_listed(&self, manager: &Client, volume: &DataName) -> bool {
         self.node_id.is_empty()
             || (self.can_list && wait_until_listed(manager, &self.node_id, volume))
     }
@@ -156,9 +156,9 @@ impl Target {
 pub(in crate::commands) fn wait_until_listed(
     manager: &Client,
     node_id: &str,
-    volume: &str,
+    volume: &DataName,
 ) -> bool {
-    let is_copy = |it: &ClusterVolume| it.name == volume && it.node_id == node_id;
+    let is_copy = |it: &ClusterVolume| it.name == *volume && it.node_id == node_id;
     let poller = Poller::every(POLL_INTERVAL).with_timeout(REPORT_WAIT_MAX);
     let Ok(is_listed) = poller.until_true::<Infallible>(|| {
         let list = manager.get::<ClusterVolumeList>("/skep/volumes");

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::edits::Edits;
 use skep_model::engine::volume::{DataStatus, Fingerprint, MergeRequest, MergeResponse};
 
@@ -12,7 +13,7 @@ use crate::export_stream::ExportStream;
 use crate::output::progress_bar::ProgressBar;
 
 pub(crate) struct BindCopy<'a> {
-    path: &'a str,
+    path: &'a DataName,
     client: Client,
     /// As it was at the time of [`Self::fetch`].
     pub status: DataStatus,
@@ -20,8 +21,9 @@ pub(crate) struct BindCopy<'a> {
 
 impl<'a> BindCopy<'a> {
     /// `client` selects the node.
-    pub(crate) fn fetch(client: &Client, path: &'a str) -> Result<Self, CliError> {
-        let status = client.get(&format!("/skep/data?version=true&name={}", encode(path)))?;
+    pub(crate) fn fetch(client: &Client, path: &'a DataName) -> Result<Self, CliError> {
+        let status =
+            client.get(&format!("/skep/data?version=true&name={}", encode(path.as_str())))?;
         Ok(Self { path, client: client.clone(), status })
     }
 
@@ -38,7 +40,7 @@ impl<'a> BindCopy<'a> {
         target: &Self,
         baseline: Option<&Fingerprint>,
     ) -> Result<Option<String>, CliError> {
-        let archive = format!("/skep/volumes/{}/archive", encode(self.path));
+        let archive = format!("/skep/volumes/{}/archive", encode(self.path.as_str()));
         let export =
             self.client.stream("GET", &format!("{archive}?noPause=true"), Payload::None)?;
         let mut reader = ExportStream::new(export.body, None, ProgressBar::new("Copying", None));
@@ -46,7 +48,7 @@ impl<'a> BindCopy<'a> {
         let can_merge = version.is_some_and(|version| !version.entries.is_empty());
         if !can_merge {
             // The target is empty, or is an older node, which replaces the bind as a whole.
-            let payload = Payload::Tar { reader: &mut reader, source_name: self.path };
+            let payload = Payload::Tar { reader: &mut reader, source_name: self.path.as_str() };
             target.client.stream("PUT", &format!("{archive}?update=true"), payload)?;
             return Ok(version.map(|_| format!("{}.replaced-DATE-N", self.path)));
         }
@@ -54,7 +56,7 @@ impl<'a> BindCopy<'a> {
         let request = MergeRequest { baseline: baseline.cloned() };
         let line = serde_json::to_string(&request).map_err(invalid)? + "\n";
         let mut body = line.as_bytes().chain(reader);
-        let payload = Payload::Tar { reader: &mut body, source_name: self.path };
+        let payload = Payload::Tar { reader: &mut body, source_name: self.path.as_str() };
         let response = target.client.stream("PUT", &self.route(), payload)?.text()?;
         let MergeResponse { set_aside } = serde_json::from_str(&response).map_err(invalid)?;
         Ok((!set_aside.is_empty()).then(|| escape::single_line(&set_aside).into_owned()))
@@ -73,6 +75,6 @@ impl<'a> BindCopy<'a> {
     }
 
     fn route(&self) -> String {
-        format!("/skep/configuration?name={}", encode(self.path))
+        format!("/skep/configuration?name={}", encode(self.path.as_str()))
     }
 }

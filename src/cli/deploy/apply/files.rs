@@ -11,11 +11,12 @@
 use std::path::{Path, PathBuf};
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_base::escape;
+use skep_model::data_name::DataName;
 use skep_model::edits::Edits;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, ServiceDataPlan};
 use skep_model::engine::service::Service;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 
 use super::bind_copy::BindCopy;
 use super::failed_to;
@@ -30,7 +31,7 @@ use crate::error::{CliError, plain};
 /// The copy of a bind source on another node.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RemoteBind<'a> {
-    path: &'a str,
+    path: &'a DataName,
     node_id: &'a str,
 }
 
@@ -43,7 +44,11 @@ pub(crate) fn copy(plan: &DeployPlan, ctx: &mut Context) -> Result<(), CliError>
         service_by_bind.insert(bind, &claim.service);
     }
     for (bind, service) in service_by_bind {
-        deliver(&bind, service, ctx).map_err(failed_to("copy", "bind source", bind.path))?;
+        deliver(&bind, service, ctx).map_err(failed_to(
+            "copy",
+            "bind source",
+            bind.path.as_str(),
+        ))?;
     }
     Ok(())
 }
@@ -60,10 +65,12 @@ fn deliver(bind: &RemoteBind<'_>, service: &str, ctx: &mut Context) -> Result<()
     }
     let is_up_to_date = edits.as_ref().is_some_and(Edits::are_ours_delivered);
     if !is_up_to_date {
-        let path = escape::single_line(bind.path);
-        ctx.print_line(&format!("Copying {path} to the node of {service}"))?;
+        let path = bind.path;
+        let note = Problem::new(format!("Copying {path} to the node of {service}"));
+        ctx.print_note(&note.about(path).about(service).single_line())?;
         if let Some(replaced) = local.send(&remote, local.status.baseline.as_ref())? {
-            ctx.print_line(&format!("The replaced version is now {replaced} on that node"))?;
+            let note = Problem::new(format!("The replaced version is now {replaced} on that node"));
+            ctx.print_note(&note.about(replaced))?;
         }
     }
     local.record_baseline()
@@ -122,9 +129,11 @@ fn unchanged_service(
     directory: &Path,
     selected: &BTreeSet<String>,
 ) -> ServicePlan {
-    let binds = DataLabels::read(&service.spec.labels).binds.into_iter().map(PathBuf::from);
+    let binds = DataLabels::read(&service.spec.labels).binds;
+    let paths = binds.iter().filter_map(DataName::bind_path);
     let mut plan = ServicePlan::default();
-    plan.desired.local_paths = binds.filter(|path| path.starts_with(directory)).collect();
+    plan.desired.local_paths =
+        paths.filter(|path| path.starts_with(directory)).map(Path::to_owned).collect();
     plan.desired.is_skipped = !selected.contains(&service.spec.name);
     plan.desired.spec = service.spec;
     plan
@@ -137,13 +146,16 @@ fn report_findings(
     findings: &ServiceDataPlan,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
+    let problem = |text: &str| {
+        findings.details.of(text).prefixed(format!("service {service}: ")).about(service)
+    };
     if findings.has_unused_files
         && let Some(error) = findings.errors.first()
     {
-        return Err(plain(format!("service {service}: {error}")));
+        return Err(plain(problem(error)));
     }
     for warning in &findings.warnings {
-        ctx.print_error(&format!("WARNING: service {service}: {warning}"))?;
+        ctx.warn(&problem(warning))?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 use skep_model::engine::service::ServiceSpec;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use crate::args::exec::Exec;
 use crate::attach::exec;
@@ -35,8 +36,14 @@ pub(crate) fn run(
     if !label.is_set(&spec.labels) {
         return Ok(());
     }
+    let name = &spec.name;
     let hooks = label.get(&spec.labels).ok_or_else(|| {
-        plain(format!("the label {label} of service {} is invalid: deploy it again", spec.name))
+        plain(
+            Problem::new(format!(
+                "the label {label} of service {name} is invalid: deploy it again"
+            ))
+            .about(name),
+        )
     })?;
     let filters = Filters::default().with("service", &spec.name).with("desired-state", "running");
     let mut tasks = crate::tasks::fetch(&ctx.client, &filters)?;
@@ -52,7 +59,12 @@ pub(crate) fn run(
                 ..Exec::default()
             };
             live_view::hidden(|| exec::run(&request, ctx)).map_err(|error| {
-                plain(format!("a {key} hook of service {} has failed: {error}", spec.name))
+                plain(
+                    error
+                        .problem()
+                        .prefixed(format!("a {key} hook of service {name} has failed: "))
+                        .about(name),
+                )
             })?;
         }
     }
@@ -62,5 +74,5 @@ pub(crate) fn run(
 /// A failure is only reported, because it must not keep the user from stopping the service.
 pub(crate) fn before_stop(ctx: &mut Context, spec: &ServiceSpec) -> Result<(), CliError> {
     let result = run(ctx, spec, Hook::PreStop, &[]);
-    result.or_else(|error| ctx.print_error(&format!("WARNING: {error}")))
+    result.or_else(|error| ctx.warn(&error.problem()))
 }

@@ -15,6 +15,7 @@ pub(crate) mod volumes;
 use skep_base::collections::BTreeMap;
 use skep_compose::stack::Defaults;
 use skep_model::engine::Created;
+use skep_model::problem::Problem;
 
 use self::rollout::{Observer, Rollout};
 use super::options::{DeployOptions, Goal};
@@ -27,6 +28,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::images::move_tags;
 use crate::live_view::Mark;
+use crate::message::{own_name, with_own_names};
 
 pub(super) fn apply(
     ctx: &mut Context,
@@ -58,7 +60,7 @@ pub(super) fn apply(
     files::copy(&plan.data, ctx)?;
     for claim in &plan.data.claims {
         let claimed = ctx.client.post("/skep/bind-claims", claim);
-        claimed.map_err(failed_to("claim", "bind source", &claim.path))?;
+        claimed.map_err(failed_to("claim", "bind source", claim.path.as_str()))?;
     }
     if !plan.addresses.is_empty() {
         addresses::detach(&plan.addresses, ctx, &plan.stack)?;
@@ -72,7 +74,7 @@ pub(super) fn apply(
     move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
     let standbys = standbys::apply(&plan, options.no_start, ctx);
     if let (Err(_), Err(error)) = (&rollout, &standbys) {
-        ctx.print_error(&format!("WARNING: {error}"))?;
+        ctx.warn(&error.problem())?;
     }
     rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
@@ -129,20 +131,23 @@ fn write_payloads(
 
 /// Adds the object, and the way to continue, to the error of a write.
 pub(crate) fn failed_to(verb: &str, kind: &str, name: &str) -> impl FnOnce(CliError) -> CliError {
-    let operation = format!("failed to {verb} {kind} {name}");
+    let operation = Problem::new(format!("failed to {verb} {kind} {name}")).about(name);
     move |error| {
-        CliError::Coded(error.code().error(format!(
-            "{operation}: {error}\nFix the cause, and run the command again to complete it."
-        )))
+        let problem = operation.followed_by(": ", error.problem());
+        CliError::Coded(
+            error.code().error(
+                problem.suffixed("\nFix the cause, and run the command again to complete it."),
+            ),
+        )
     }
 }
 
 /// Writes an owner, and waits until it is healthy, so that a member finds its tunnel up.
 fn share_network(owner: ServicePlan, ctx: &mut Context) -> Result<(), CliError> {
     // `run` hides the other output of its deploy.
-    let name = owner.name();
+    let name = own_name(owner.name());
     ctx.print_error(&format!("Restarting service {name} once, to share its network"))?;
-    kill_switch_note(&owner).iter().try_for_each(|note| ctx.print_error(note))?;
+    kill_switch_note(&owner).iter().try_for_each(|note| ctx.print_error(&with_own_names(note)))?;
     let stack = stack_of(&owner.desired.spec.labels).unwrap_or_default().to_owned();
     let plan =
         Plan { stack, defaults: Defaults::Compose, services: vec![owner], ..Plan::default() };

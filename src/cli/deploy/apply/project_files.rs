@@ -9,7 +9,7 @@ use skep_compose::translate::clean;
 use skep_model::engine::project::{
     FILES_BYTES_MAX, ProjectFile, ProjectFiles, ProjectFolder, ProjectState,
 };
-use skep_model::volume::argument;
+use skep_model::problem::{Problem, argument};
 
 use crate::client::{Client, encode};
 use crate::context::Context;
@@ -80,11 +80,14 @@ pub(crate) fn check_not_restoring(
     if state.restoring.is_empty() {
         return Ok(());
     }
-    Err(plain(format!(
-        "the restore of project {name} has not ended, so its data may be a mixture: run 'skep \
-         compose -p {name} restore {}' again{escape}",
-        argument(&state.restoring)
-    )))
+    let command = format!("skep compose -p {name} restore {}", argument(&state.restoring));
+    Err(plain(
+        Problem::new(format!(
+            "the restore of project {name} has not ended, so its data may be a mixture"
+        ))
+        .mention("run", command)
+        .advise(format!(" again{escape}")),
+    ))
 }
 
 /// Refuses a folder whose files another one has replaced since, or whose restore has not ended.
@@ -105,17 +108,23 @@ pub(crate) fn check_folder(
     };
     let place =
         if last.node_name.is_empty() { String::new() } else { format!(" on {}", last.node_name) };
-    let cause =
-        format!("project {name} was last deployed with other files, from {}{place}", last.path);
+    let cause = Problem::new(format!(
+        "project {name} was last deployed with other files, from {}{place}",
+        last.path
+    ))
+    .about(&last.path);
     if state.folders.iter().any(|it| it.checksum == checksum && is_here(it)) {
         let output = if last.path == files.directory { "" } else { " -o ." };
-        return Err(plain(format!(
-            "this folder is outdated: {cause}. Get those with 'skep compose checkout --force{output} \
-             {name}'{escape}"
-        )));
+        return Err(plain(
+            cause
+                .prefixed("this folder is outdated: ")
+                .separated_by(". ")
+                .mention("Get those with", format!("skep compose checkout --force{output} {name}"))
+                .advise(escape),
+        ));
     }
     if state.folders.iter().any(|it| is_here(it) && it.checksum != last.checksum) {
-        ctx.print_error(&format!("WARNING: {cause}, whose changes this folder may lack"))?;
+        ctx.warn(&cause.suffixed(", whose changes this folder may lack"))?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
 use super::display::Display;
@@ -24,7 +25,7 @@ use crate::deploy::spec::{image_of, key_of};
 use crate::deploy::wait::progress::Progress;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
-use crate::message::command_line;
+use crate::message::{command_line, own_names};
 use crate::node_warnings;
 use crate::tasks::{ObservedTask, describe_reported, failed_task};
 
@@ -39,7 +40,7 @@ enum Readiness {
     /// Not before this dependency meets this condition.
     Waiting(String, Condition),
     /// Never, for this reason.
-    Blocked(String),
+    Blocked(Problem),
 }
 
 pub(crate) struct Rollout<'a> {
@@ -54,7 +55,7 @@ pub(crate) struct Rollout<'a> {
     /// The written services.
     progress: BTreeMap<&'a str, Progress>,
     /// Services that are not written because a dependency failed, and why.
-    skipped: BTreeMap<&'a str, String>,
+    skipped: BTreeMap<&'a str, Problem>,
     display: Display<'a>,
 }
 
@@ -98,7 +99,7 @@ impl<'a> Rollout<'a> {
                 let names: Vec<_> =
                     waiting.chain(self.pending.iter().map(|it| it.name())).collect();
                 self.pending.iter().try_for_each(|it| self.create_stopped(ctx, it))?;
-                return Err(plain(format!("not ready after {seconds} s: {}", names.join(", "))));
+                return Err(plain(format!("not ready after {seconds} s: {}", own_names(names))));
             }
             if self.pending.iter().all(|it| matches!(self.readiness(it), Readiness::Waiting(..))) {
                 std::thread::sleep(POLL_INTERVAL);
@@ -126,7 +127,7 @@ impl<'a> Rollout<'a> {
             if let Some((failure, old)) = failure.zip(service.current.as_ref())
                 && replacement::undo(ctx, old, snapshot)?
             {
-                failure.push_str(replacement::UNDONE);
+                *failure = std::mem::take(failure).suffixed(replacement::UNDONE);
             }
         }
         Ok(())
@@ -168,7 +169,7 @@ impl<'a> Rollout<'a> {
     fn step(&mut self, ctx: &Context, now: u64, snapshot: &Snapshot) {
         for (name, progress) in &mut self.progress {
             let Some(service) = snapshot.services.iter().find(|it| it.spec.name == *name) else {
-                progress.failure = Some("the service was removed".to_owned());
+                progress.failure = Some("the service was removed".into());
                 continue;
             };
             let had_failed = progress.failure.is_some();
@@ -178,7 +179,8 @@ impl<'a> Rollout<'a> {
                 && is_update_failure
                 && let Some(task) = failed_task(&ctx.client, service)
             {
-                failure.push_str(&format!("; {}", describe_reported(&task, service)));
+                *failure =
+                    std::mem::take(failure).followed_by("; ", describe_reported(&task, service));
             }
         }
     }
@@ -214,7 +216,9 @@ impl<'a> Rollout<'a> {
                     false if service.needs_write() => "not started, because ",
                     false => "",
                 };
-                return Readiness::Blocked(format!("{effect}it needs {name}{state}"));
+                return Readiness::Blocked(
+                    Problem::new(format!("{effect}it needs {name}{state}")).about(name),
+                );
             }
         }
         readiness
@@ -332,7 +336,7 @@ impl<'a> Rollout<'a> {
             let is_optional = uses.clone().all(|it| !it.required)
                 && uses.any(|it| it.condition != Condition::Started);
             if let Some(cause) = progress.failure.take_if(|_| is_optional) {
-                ctx.print_error(&format!("WARNING: optional dependency {name}: {cause}"))?;
+                ctx.warn(&cause.prefixed(format!("optional dependency {name}: ")).about(name))?;
             }
         }
         Ok(())
@@ -342,8 +346,10 @@ impl<'a> Rollout<'a> {
     fn result(&self, snapshot: &Snapshot) -> Result<(), CliError> {
         let failed = self.progress.iter().filter(|_| self.attached || !self.skipped.is_empty());
         let failed = failed.filter_map(|(name, progress)| Some((name, progress.failure.as_ref()?)));
-        let line = |(name, cause)| format!("service {name}: {cause}");
-        let mut lines: Vec<String> = failed.chain(&self.skipped).map(line).collect();
+        let line = |(name, cause): (&&str, &Problem)| {
+            cause.clone().prefixed(format!("service {name}: ")).about(name)
+        };
+        let mut lines: Vec<Problem> = failed.chain(&self.skipped).map(line).collect();
         if lines.is_empty() {
             return Ok(());
         }
@@ -359,13 +365,12 @@ impl<'a> Rollout<'a> {
         let keys =
             Vec::from_iter(snapshot.services.iter().filter(has_log).map(|it| key_of(&it.spec)));
         if !self.is_compose() {
-            lines.push(format!(
-                "See 'skep stack logs {stack}', fix the cause, and run the command again."
-            ));
+            let logs = Problem::default().mention("See", format!("skep stack logs {stack}"));
+            lines.push(logs.advise(", fix the cause, and run the command again."));
         } else if !keys.is_empty() {
             let command = command_line(&format!("skep compose -p {stack} logs {}", keys.join(" ")));
-            lines.push(format!("The log may say why:\n{command}"));
+            lines.push(format!("The log may say why:\n{command}").into());
         }
-        Err(plain(lines.join("\n")))
+        Err(plain(Problem::join(lines, "\n")))
     }
 }

@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use skep_compose::stack::Standby;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby as json;
@@ -12,6 +13,7 @@ use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::label;
 use skep_model::local_data::path_volume_name;
+use skep_model::problem::Problem;
 use skep_model::standby::{EXCLUSION_LEVEL, Settings};
 
 use crate::client::data::feature_level;
@@ -59,7 +61,7 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
             .iter()
             .filter(|it| it.desired.spec.mode.replicated.iter().any(|it| it.replicas == Some(1)));
         let of_images = singles.flat_map(|it| {
-            it.image_volumes.iter().map(|path| path_volume_name(it.name(), path, 1))
+            it.image_volumes.iter().map(|path| DataName::new(path_volume_name(it.name(), path, 1)))
         });
         let of_images = Vec::from_iter(of_images);
         let is_placed = |state: &ProjectState| {
@@ -71,15 +73,18 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
             state = project.state()?;
         }
         if let Err(error) = project.add_standby(None) {
-            ctx.print_error(&format!("WARNING: {error}"))?;
+            ctx.warn(&error.problem())?;
         }
         let old = std::mem::replace(&mut state, project.state()?).standby;
         for name in state.standby.covered.iter().filter(|it| !old.covered.contains(it)) {
-            ctx.print_line(&format!("Adding {name} to the project's standby"))?;
+            ctx.print_note(
+                &Problem::new(format!("Adding {name} to the project's standby")).about(name),
+            )?;
         }
-        let is_new = |name: &String| plan.services.iter().any(|it| it.adds_mount(name));
+        let is_new = |name: &DataName| plan.services.iter().any(|it| it.adds_mount(name));
         explain_left_out(
             &mut state.standby.left_out.iter().filter(|it| is_new(&it.name)),
+            &state.standby.details,
             "standby",
             ctx,
         )?;
@@ -90,7 +95,7 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
     {
         return Ok(());
     }
-    ctx.print_error(&format!("WARNING: {}", state.standby.problem))
+    ctx.warn(&state.standby.details.of(&state.standby.problem))
 }
 
 fn apply_file(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
@@ -111,7 +116,8 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         let (name, mut request) = (&request.name, request.clone());
         let mut existing = fetch(&ctx.client)?;
         if let Some(other) = existing.iter().find(|it| it.excluded.contains(name)) {
-            ctx.print_line(&format!("Adding {name} to the standby of {}", other.name))?;
+            let note = Problem::new(format!("Adding {name} to the standby of {}", other.name));
+            ctx.print_note(&note.about(name).about(&other.name))?;
             (request.name, request.include) =
                 (other.data.first().cloned().unwrap_or_default(), vec![name.clone()]);
             (request.node, request.settings) = (other.node_id.clone(), other.settings.clone());
@@ -122,12 +128,12 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
             .retain(|it| it.covers(name) && it.state != StandbyState::Removing && !it.node_removed);
         if let Some((first, settings)) = applied
             .iter()
-            .find(|(first, _): &&(&String, _)| existing.iter().any(|it| it.covers(first)))
+            .find(|(first, _): &&(&DataName, _)| existing.iter().any(|it| it.covers(first)))
         {
             if *settings != request.settings {
-                ctx.print_error(&format!(
-                    "WARNING: {name} is copied together with {first}, whose standby settings apply"
-                ))?;
+                let cause =
+                    format!("{name} is copied together with {first}, whose standby settings apply");
+                ctx.warn(&Problem::new(cause).about(name).about(first))?;
             }
             continue;
         }
@@ -147,17 +153,15 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
             continue;
         }
         let Some(holder) = await_claim(name, start, ctx)? else {
-            ctx.print_error(&format!("WARNING: {name} has no standby, because no task has claimed it: deploy again once a service writes to it ('skep service run' starts a scheduled job)"))?;
+            ctx.warn(&unclaimed(name))?;
             continue;
         };
         // The scheduler may have put the data itself on the node that the file names.
         if [&holder.node_id, &holder.node_name].contains(&&request.node) {
             request.node.clear();
         }
-        ctx.print_line(&format!(
-            "{} standby of {name}",
-            if existing.is_empty() { "Creating" } else { "Updating" }
-        ))?;
+        let verb = if existing.is_empty() { "Creating" } else { "Updating" };
+        ctx.print_note(&Problem::new(format!("{verb} standby of {name}")).about(name))?;
         ctx.client.post(PATH, &request).map_err(after_deploy)?;
         let (delay, mut added) = (request.settings.failover_after, fetch(&ctx.client)?);
         added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
@@ -184,8 +188,8 @@ fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
     for json::Standby { data, node_id: node, settings, state, excluded, node_removed, .. } in
         fetch(&ctx.client)?
     {
-        let is_ours = |name: &&String| {
-            services.iter().flat_map(|it| mounts(&it.desired.spec)).any(|it| it.source == **name)
+        let is_ours = |name: &&DataName| {
+            services.iter().flat_map(|it| mounts(&it.desired.spec)).any(|it| **name == *it.source)
         };
         let mut kept = data.iter().filter(|name| !names.contains(name));
         let is_due = state != StandbyState::Removing
@@ -200,18 +204,25 @@ fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), C
 }
 
 fn await_claim(
-    name: &str,
+    name: &DataName,
     start: Instant,
     ctx: &Context,
 ) -> Result<Option<ClusterVolume>, CliError> {
     let poller = Poller::every(POLL_INTERVAL).with_deadline(Some(start + CLAIM_WAIT_MAX));
     poller.until_some(|| {
         let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
-        let claimed = volumes.into_iter().chain(binds).find(|it| it.name == name && it.claimed);
+        let claimed = volumes.into_iter().chain(binds).find(|it| it.name == *name && it.claimed);
         Ok((claimed.is_some() || poller.is_expired()).then_some(claimed))
     })
 }
 
-fn after_deploy(error: impl std::fmt::Display) -> CliError {
-    plain(format!("{error}\nThe services are deployed. Fix the cause, and deploy again."))
+fn after_deploy(error: CliError) -> CliError {
+    plain(error.problem().suffixed("\nThe services are deployed. Fix the cause, and deploy again."))
+}
+
+fn unclaimed(name: &DataName) -> Problem {
+    Problem::new(format!("{name} has no standby, because no task has claimed it"))
+        .about(name)
+        .mention("deploy again once a service writes to it (", "skep service run")
+        .advise(" starts a scheduled job)")
 }

@@ -8,10 +8,12 @@
 
 use std::time::Duration;
 
+use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
 use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 
 use crate::client::{Client, encode};
 use crate::context::Context;
@@ -143,35 +145,42 @@ fn remove_selection(
             let keeps_image_path = cluster.copies(&name).any(|it| !it.image_path.is_empty());
             let contains = |has_label| selection.contains(&name, keeps_image_path, has_label);
             let reason = match (contains(owner == Some(project)), owner) {
-                (true, Some(other)) if other != project => Some(format!("project {other} owns")),
-                (true, _) => user_of(&name).map(|user| format!("service {user} uses")),
+                (true, Some(other)) if other != project => {
+                    Some(Problem::new(format!("project {other} owns")))
+                }
+                (true, _) => user_of(&name)
+                    .map(|user| Problem::new(format!("service {user} uses")).about(user)),
                 (false, None) if contains(has_prefix(&name)) => {
-                    Some("lacks the project's label: name the file with -f".to_owned())
+                    Some("lacks the project's label: name the file with -f".into())
                 }
                 (false, _) => continue,
             };
             if let Some(reason) = reason {
-                ctx.print_line(&format!("Keeping volume {name} on {host}, which {reason}"))?;
+                ctx.print_note(
+                    &reason
+                        .prefixed(format!("Keeping volume {name} on {host}, which "))
+                        .about(&name),
+                )?;
                 continue;
             }
-            ctx.print_line(&format!("Removing volume {name} on {host}"))?;
+            ctx.print_note(
+                &Problem::new(format!("Removing volume {name} on {host}")).about(&name),
+            )?;
             match delete(&client, &name) {
-                Ok(()) => deleted.push((name, &node.id)),
+                Ok(()) => deleted.push((DataName::new(name), &node.id)),
                 Err(error) => {
-                    errors.push(format!("cannot remove volume {name} on {host}: {error}"))
+                    let operation = format!("cannot remove volume {name} on {host}: ");
+                    errors.push(error.problem().prefixed(operation).about(name));
                 }
             }
         }
     }
     for copy in cluster.volumes.iter().filter(|it| !reached.contains(&&it.node_id)) {
-        let (name, host) = (&copy.name, copy.node_label());
+        let (name, host) = (copy.name.as_str(), copy.node_label());
         if selection.contains(name, !copy.image_path.is_empty(), has_prefix(name))
             && user_of(name).is_none()
         {
-            errors.push(format!(
-                "cannot reach volume {name} on {host}: repeat this command when the node is back, \
-                 or give the copy up with 'skep volume release {name}'"
-            ));
+            errors.push(unreachable_volume(name, &host));
         }
     }
     for bind in cluster.binds.iter().filter(|it| it.used && reached.contains(&&it.node_id)) {
@@ -189,7 +198,14 @@ fn remove_selection(
             .try_for_each(|copy| release_lost(ctx, copy, selection))?;
     }
     wait_for_reports(&ctx.client, &deleted)?;
-    if errors.is_empty() { Ok(()) } else { Err(plain(errors.join("\n"))) }
+    if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
+}
+
+fn unreachable_volume(name: &str, host: &str) -> Problem {
+    Problem::new(format!("cannot reach volume {name} on {host}")).about(name).mention(
+        "repeat this command when the node is back, or give the copy up with",
+        format!("skep volume release {name}"),
+    )
 }
 
 /// Drops the claim on a copy that was missing or outdated, once its node has no such volume.
@@ -200,13 +216,14 @@ fn release_lost(
     selection: &Selection,
 ) -> Result<(), CliError> {
     let is_own = copy.claimed_by.iter().all(|it| selection.services.contains(it))
-        && selection.contains(&copy.name, !copy.image_path.is_empty(), false);
+        && selection.contains(copy.name.as_str(), !copy.image_path.is_empty(), false);
     let (node, path) =
-        (ctx.client.on_node(&copy.node_id), format!("/volumes/{}", encode(&copy.name)));
+        (ctx.client.on_node(&copy.node_id), format!("/volumes/{}", encode(copy.name.as_str())));
     if !is_own || !node.get_text(&path).is_err_and(|it| it.is_not_found()) {
         return Ok(());
     }
-    ctx.print_line(&format!("Releasing volume {} on {}", copy.name, copy.node_label()))?;
+    let note = Problem::new(format!("Releasing volume {} on {}", copy.name, copy.node_label()));
+    ctx.print_note(&note.about(&copy.name))?;
     let is_claimed = |it: &ClusterVolume| it.name == copy.name && it.claimed;
     let list = || ctx.client.get::<ClusterVolumeList>("/skep/volumes");
     match ctx.client.post_empty(&format!("/skep{path}/release")) {
@@ -240,7 +257,7 @@ fn renew_claim(
 
 /// Waits until the managers know that these volumes are gone from their nodes, so that an `up` that
 /// follows does not plan with them.
-fn wait_for_reports(client: &Client, deleted: &[(String, &String)]) -> Result<(), CliError> {
+fn wait_for_reports(client: &Client, deleted: &[(DataName, &String)]) -> Result<(), CliError> {
     let is_deleted = |it: &ClusterVolume| deleted.contains(&(it.name.clone(), &it.node_id));
     let poller = Poller::every(POLL_INTERVAL).with_timeout(TIMEOUT);
     poller.until_true::<CliError>(|| {

@@ -34,6 +34,7 @@ use crate::client::{Client, Payload, encode};
 use crate::context::Context;
 use crate::credentials::registry_auth;
 use crate::error::{CliError, plain};
+use crate::message::own_name;
 use crate::output::age::{now_micros, parse_micros};
 use crate::output::progress_bar::ProgressBar;
 use crate::output::pull_progress;
@@ -48,7 +49,7 @@ pub(crate) fn run(
     for service in dependencies_first(stack).into_iter().filter(|it| !it.is_skipped) {
         let (image, Some(build)) = (tag(service), &service.build) else { continue };
         if built.get(&image).is_some_and(|first| first != build) {
-            let name = &service.spec.name;
+            let name = own_name(&service.spec.name);
             ctx.print_error(&format!("WARNING: {name} uses another service's build of {image}: give it its own image name"))?;
         }
         if built.contains_key(&image) || !is_due(&ctx.client, service, build, options)? {
@@ -62,8 +63,9 @@ pub(crate) fn run(
         if !options.dry_run {
             let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
             let bases = bases::of(stack, service);
-            build_and_load(ctx, builder, service, build, &platforms, &bases)
-                .map_err(|error| plain(format!("cannot build {image}: {error}")))?;
+            build_and_load(ctx, builder, service, build, &platforms, &bases).map_err(|error| {
+                plain(error.problem().prefixed(format!("cannot build {image}: ")))
+            })?;
         }
         built.insert(image, build.clone());
     }

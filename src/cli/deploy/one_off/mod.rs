@@ -11,6 +11,7 @@ use skep_model::engine::state::RunState;
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::error_code::ErrorCode;
 use skep_model::image::reference::strip_digest;
+use skep_model::problem::Problem;
 
 use super::apply::stop::stop_containers;
 use super::cluster;
@@ -25,6 +26,7 @@ use crate::context::{Context, Destination};
 use crate::error::{CliError, ignore_not_found, plain, report};
 use crate::poll::Poller;
 use crate::tasks::{LOCAL_PATH, describe};
+use crate::text::short_id;
 
 /// The interval of the checks for a start is a tenth of the time waited, within these limits.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -99,11 +101,12 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
         Err(CliError::Detached) => Ok(()),
         // These can mean a broken connection. With `--rm`, the leader removes the container later.
         Err(CliError::Status(status @ (126 | 255))) if !await_exit(ctx, service, Some(status)) => {
-            let text = format!(
-                "the connection to container {0:.12} broke, and it may still run: see 'skep wait {0:.12}'",
-                request.container
-            );
-            Err(fail(plain(text), session.failure_status))
+            let id = short_id(&request.container);
+            let problem = Problem::new(format!(
+                "the connection to container {id} broke, and it may still run"
+            ))
+            .run("see", format!("skep wait {id}"));
+            Err(fail(plain(problem), session.failure_status))
         }
         // A program whose terminal has closed runs on, and the leader removes it after its exit.
         Err(CliError::Output(error)) if session.remove && error.raw_os_error() != Some(EIO) => {

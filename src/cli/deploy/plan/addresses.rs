@@ -7,6 +7,7 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
 use super::networks::has_host;
@@ -86,10 +87,10 @@ impl AddressPlanner<'_> {
                         need_addresses(&change.attached, name, origin, &mut needed);
                         plan.services.push(change);
                     }
-                    Err(remedy) => origin.error(
-                        diagnostics,
-                        format!("{description} is in use by service {name}{remedy}"),
-                    ),
+                    Err(remedy) => {
+                        let cause = format!("{description} is in use by service {name}");
+                        origin.error(diagnostics, remedy.prefixed(cause).about(name));
+                    }
                 }
             }
         }
@@ -117,16 +118,21 @@ impl AddressPlanner<'_> {
     }
 
     /// The error continues a sentence that ends with the service's name.
-    fn reattach(&self, service: &Service, is_selected: bool) -> Result<Reattachment, &'static str> {
+    fn reattach(&self, service: &Service, is_selected: bool) -> Result<Reattachment, Problem> {
         let spec = &service.spec;
         if stack_of(&spec.labels) != Some(&self.stack.name) {
-            return Err(", which is outside the project: remove or detach that service first");
+            return Err(
+                ", which is outside the project: remove or detach that service first".into()
+            );
         } else if !self.may_recreate {
-            return Err(": run 'skep compose up -d' without --no-recreate");
+            return Err(Problem::default()
+                .separated_by(": ")
+                .mention("run", "skep compose up -d")
+                .advise(" without --no-recreate"));
         } else if spec.kind().is_one_off() && !is_idle(service, &self.cluster.tasks) {
-            return Err(", a one-off task that still runs: wait for its exit, or stop it");
+            return Err(", a one-off task that still runs: wait for its exit, or stop it".into());
         } else if service.is_held() && !is_selected {
-            return Err(", which is held since the cluster was recovered: select it too");
+            return Err(", which is held since the cluster was recovered: select it too".into());
         }
         let file = || self.stack.services.iter().map(|it| &it.spec);
         let in_file = file().find(|it| it.name == spec.name);
@@ -159,7 +165,8 @@ impl AddressPlanner<'_> {
                 || new.is_some_and(|it| !has_host(&it.request, address))
             {
                 return Err(", which needs another ipv4_address: activate its profile, or pass \
-                            --remove-orphans if it is not in the file");
+                            --remove-orphans if it is not in the file"
+                    .into());
             }
         }
         Ok(Reattachment { current: service.clone(), detached, attached })

@@ -1,6 +1,7 @@
 //! Asks the manager what a deploy has to do about local data, and adds its response to the specs.
 
 use skep_compose::diagnostic::Diagnostics;
+use skep_model::data_name::DataName;
 use skep_model::engine::Labels;
 use skep_model::engine::deploy::{
     DeployContext, DeployPlan, DeployRequest, DeployedService, MountContext, ServiceDataPlan,
@@ -9,6 +10,7 @@ use skep_model::engine::service::ServiceSpec;
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 
 use super::services::ServicePlan;
 use crate::client::Client;
@@ -24,7 +26,7 @@ pub(crate) fn fetch(
     let convert = |ServicePlan { desired, image_volumes, .. }: &ServicePlan| DeployedService {
         spec: desired.spec.clone(),
         context: MountContext {
-            relative_paths: desired.local_paths.iter().map(|it| it.display().to_string()).collect(),
+            relative_paths: desired.local_paths.iter().map(|it| DataName::from_path(it)).collect(),
             image_volumes: image_volumes.clone(),
             shared_binds: desired.shared_binds,
             is_skipped: desired.is_skipped,
@@ -70,11 +72,11 @@ pub(crate) fn apply(
     plan: &DeployPlan,
     services: &mut [ServicePlan],
     diagnostics: &mut Diagnostics,
-) -> Vec<String> {
+) -> Vec<Problem> {
     for (service, data) in services.iter_mut().zip(&plan.services) {
         let (origin, spec) = (&service.desired.origin, &mut service.desired.spec);
-        data.errors.iter().for_each(|message| origin.error(diagnostics, message));
-        data.warnings.iter().for_each(|message| origin.warning(diagnostics, message));
+        data.errors.iter().for_each(|text| origin.error(diagnostics, data.details.of(text)));
+        data.warnings.iter().for_each(|text| origin.warning(diagnostics, data.details.of(text)));
         service.has_new_files = plan.copies.iter().any(|copy| copy.service == spec.name);
         if let Ok(node) = data.pin.parse() {
             let placement = spec.task_template.placement.get_or_insert_default();
@@ -91,7 +93,9 @@ pub(crate) fn apply(
         });
         spec.labels.extend(kept.unwrap_or_else(|| data.labels.clone()));
     }
-    plan.services.iter().map(|it| with_own_names(&it.note)).filter(|it| !it.is_empty()).collect()
+    // These notes have the names in the Compose file even without a live view.
+    let notes = plan.services.iter().map(|data| with_own_names(&data.details.of(&data.note)));
+    notes.filter(|note| !note.is_empty()).map(Problem::new).collect()
 }
 
 fn data_labels(spec: &ServiceSpec) -> Labels {

@@ -13,6 +13,7 @@ use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::strip_digest;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use crate::client::{Client, encode};
 use crate::context::Context;
@@ -190,7 +191,7 @@ impl Doubt {
             "the cluster's copy of {name} is older than the image that the service last ran, and the \
              registry has failed: try later, or accept that copy with '--pull never'"
         );
-        Err(CliError::Daemon { status: 409, message, code: <_>::default() })
+        Err(CliError::Daemon { status: 409, problem: message.into(), code: <_>::default() })
     }
 }
 
@@ -212,7 +213,12 @@ fn resolve_id(client: &Client, image: &mut String) -> Result<(), CliError> {
         return Ok(());
     }
     let found: ImageInspect = client.get(&format!("/images/{digits}/json"))?;
-    let unnamed = || plain(format!("image {image} has no name: run 'skep tag {image} NAME'"));
+    let unnamed = || {
+        plain(
+            Problem::new(format!("image {image} has no name"))
+                .mention("run", format!("skep tag {image} NAME")),
+        )
+    };
     *image = found.repo_digests.into_iter().chain(found.repo_tags).next().ok_or_else(unnamed)?;
     Ok(())
 }

@@ -19,12 +19,14 @@ use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Stack};
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan};
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::kind::ServiceKind;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::sharing::SERVICE_PREFIX;
 use skep_model::verdict::Verdict;
@@ -49,7 +51,7 @@ pub(crate) struct Plan {
     pub stack: String,
     pub defaults: Defaults,
     /// Informational messages about the changes.
-    pub notes: Vec<String>,
+    pub notes: Vec<Problem>,
     /// The services of other projects that have to share their networks.
     pub owners: Vec<ServicePlan>,
     /// The services that `--prune` removes, and those that are created again.
@@ -62,7 +64,7 @@ pub(crate) struct Plan {
     /// Each service follows those that it waits for.
     pub services: Vec<ServicePlan>,
     /// The data for which the file asks for a standby. `None` for `run`, or without a project's record.
-    pub standby_names: Option<Vec<String>>,
+    pub standby_names: Option<Vec<DataName>>,
     /// Old versions of secrets and configs that not even a rollback needs.
     pub obsolete: Vec<Removal>,
 }
@@ -122,9 +124,9 @@ impl Plan {
         let services = order::sort(services, &mut diagnostics);
         notes.extend(services.iter().flat_map(service_notes));
         let kept = orphans.iter().filter(|_| !options.prune && !options.ignore_orphans);
-        notes.extend(kept.map(keeping_note));
+        notes.extend(kept.map(|orphan| keeping_note(orphan, stack.defaults)));
         if is_compose {
-            use_compose_flags(&mut diagnostics, &mut notes);
+            use_compose_flags(&mut diagnostics);
         }
         load::report(diagnostics)?;
         warn(ctx, stack, &services, exited, options)?;
@@ -175,7 +177,8 @@ impl Plan {
                 relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
             );
         }
-        let copies = self.data.copies.iter().map(|it| (escape::single_line(&it.path), &it.service));
+        let copies =
+            self.data.copies.iter().map(|it| (escape::single_line(it.path.as_str()), &it.service));
         lines.extend(copies.map(|(path, name)| format!("Would copy {path} to the node of {name}")));
         for service in &self.services {
             let (name, fields) = (service.name(), service.changed_fields());
@@ -193,7 +196,7 @@ impl Plan {
     }
 }
 
-fn standby_names(stack: &Stack, cluster: &Cluster) -> Option<Vec<String>> {
+fn standby_names(stack: &Stack, cluster: &Cluster) -> Option<Vec<DataName>> {
     let is_run = |kind: ServiceKind| kind.is_one_off() || kind.is_standalone();
     let deployed = stack
         .services
@@ -222,7 +225,7 @@ fn place(
     (orphans, prune): (&[Service], bool),
     services: &mut [ServicePlan],
     diagnostics: &mut Diagnostics,
-) -> Result<(DeployPlan, Vec<String>), CliError> {
+) -> Result<(DeployPlan, Vec<Problem>), CliError> {
     let context = DeployContext {
         orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
         prune,
@@ -332,29 +335,34 @@ fn replace(
     let old = service.current.take_if(|it| needs_replacement(&it.spec, &service.desired.spec))?;
     let mut tasks = cluster.tasks.iter().filter(|it| it.service_id == old.id);
     if tasks.any(|it| it.verdict.has_process() || it.verdict == Verdict::Lost) {
-        let message = "the service still runs, and must be created again because it becomes a job or \
-                       stops being one: wait for its exit, or use 'skep compose stop'";
+        let message = Problem::new(
+            "the service still runs, and must be created again because it becomes a job or stops \
+             being one",
+        )
+        .mention("wait for its exit, or use", "skep compose stop");
         service.desired.origin.error(diagnostics, message);
     }
     Some(Removal::of_service(&old))
 }
 
-fn service_notes(service: &ServicePlan) -> impl Iterator<Item = String> {
+fn service_notes(service: &ServicePlan) -> impl Iterator<Item = Problem> {
     digest_note(service).into_iter().chain(kill_switch_note(service))
 }
 
 /// The note for a service whose tag now means another image.
-fn digest_note(service: &ServicePlan) -> Option<String> {
+fn digest_note(service: &ServicePlan) -> Option<Problem> {
     let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
     let digest = |image: &str| Reference::parse(image).ok()?.digest();
     let (tag, to) = (strip_digest(new), digest(new)?);
     let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
     (old != new && strip_digest(old) == tag).then(|| {
-        format!("Image {tag} of service {} changes from {from} to {}", service.name(), to.short())
+        let (name, to) = (service.name(), to.short());
+        Problem::new(format!("Image {tag} of service {name} changes from {from} to {to}"))
+            .about(name)
     })
 }
 
-pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<String> {
+pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<Problem> {
     let is_set =
         |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
     let (spec, name) = (&service.desired.spec, service.name());
@@ -364,25 +372,31 @@ pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<String> {
         (true, false) if is_shared => ("WARNING: from now on, the", "without its tunnel too"),
         _ => return None,
     };
-    Some(format!(
-        "{start} services in the network of {name} reach the LAN and the internet {route}: see \
-         kill_switch in 'skep help sidecars'"
-    ))
-}
-
-fn keeping_note(orphan: &Service) -> String {
-    let is_member = network_mode(&orphan.spec).starts_with(SERVICE_PREFIX);
-    let risk = if is_member { " and may lose its shared network" } else { "" };
-    format!(
-        "Keeping service {}, which is not in the file{risk}: --prune removes it",
-        orphan.spec.name
+    Some(
+        Problem::new(format!(
+            "{start} services in the network of {name} reach the LAN and the internet {route}"
+        ))
+        .about(name)
+        .mention("see kill_switch in", "skep help sidecars"),
     )
 }
 
-/// Adapts the remedies to the command that the user has typed.
-fn use_compose_flags(diagnostics: &mut Diagnostics, notes: &mut [String]) {
-    for message in diagnostics.errors.iter_mut().map(|it| &mut it.message).chain(notes) {
-        *message = message.replace(" --prune", " --remove-orphans");
+fn keeping_note(orphan: &Service, defaults: Defaults) -> Problem {
+    let is_member = network_mode(&orphan.spec).starts_with(SERVICE_PREFIX);
+    let risk = if is_member { " and may lose its shared network" } else { "" };
+    let flag = if defaults == Defaults::Compose { "--remove-orphans" } else { "--prune" };
+    let name = &orphan.spec.name;
+    Problem::new(format!(
+        "Keeping service {name}, which is not in the file{risk}: {flag} removes it"
+    ))
+    .about(name)
+}
+
+/// Adapts the manager's remedies, which name the flag of `stack deploy`, to `compose up`.
+fn use_compose_flags(diagnostics: &mut Diagnostics) {
+    for message in diagnostics.errors.iter_mut().map(|error| &mut error.message) {
+        *message =
+            std::mem::take(message).map_text(|text| text.replace(" --prune", " --remove-orphans"));
     }
 }
 

@@ -4,6 +4,7 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::ServiceKind;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use super::services::ServicePlan;
 use crate::deploy::removal::Removal;
@@ -36,15 +37,14 @@ fn describe(holder: &ServiceSpec) -> String {
 }
 
 /// The error for a name that `holder` has.
-pub(crate) fn conflict(name: &str, holder: &ServiceSpec) -> String {
+pub(crate) fn conflict(name: &str, holder: &ServiceSpec) -> Problem {
     let command = match holder.kind().is_compose() && holder.mode.count() == Some(1) {
         true => format!("rm -f {name}"),
         false => format!("service rm {}", holder.name),
     };
-    format!(
-        "the container name {name:?} is already in use by {}: choose another, or run 'skep {command}'",
-        describe(holder)
-    )
+    Problem::new(format!("the container name {name:?} is already in use by {}", describe(holder)))
+        .about(&holder.name)
+        .mention("choose another, or run", format!("skep {command}"))
 }
 
 /// Refuses a new duplicate, and warns of one that exists.
@@ -86,10 +86,10 @@ pub(super) fn check(
             );
         } else if stack_of(&holder.labels) == stack_of(&spec.labels) && !holder.kind().is_one_off()
         {
-            let message = format!(
-                "the container name {name:?} is already in use by service {other}: if this one \
-                 replaces it, run 'skep compose up -d --remove-orphans'"
-            );
+            let message = Problem::new(format!(
+                "the container name {name:?} is already in use by service {other}"
+            ))
+            .run("if this one replaces it, run", "skep compose up -d --remove-orphans");
             origin.error(diagnostics, message);
         } else {
             origin.error(diagnostics, conflict(&name, holder));

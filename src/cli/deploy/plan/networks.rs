@@ -7,6 +7,7 @@ use skep_model::engine::deploy::{DeployPlan, DeployRequest};
 use skep_model::engine::network::{Ipam, NetworkCreate, NetworkResource};
 use skep_model::label;
 use skep_model::network::Subnet;
+use skep_model::problem::Problem;
 
 use crate::client::Client;
 use crate::deploy::cluster::Cluster;
@@ -36,18 +37,27 @@ pub(crate) fn plan<'a>(
         let Some(existing) = cluster.network(name) else { continue };
         let Some(setting) = compare(network, existing, diagnostics) else { continue };
         plan.outdated.push(name);
-        let remedy = if stack.defaults == Defaults::Swarm {
-            ": give the network a new name, or remove the stack first (its volumes are kept)"
+        let refusal =
+            Problem::new(format!("network {name} exists, and its {setting} cannot change"))
+                .about(name);
+        let refusal = if stack.defaults == Defaults::Swarm {
+            refusal.suffixed(
+                ": give the network a new name, or remove the stack first (its volumes are kept)",
+            )
         } else if stack_of(&existing.labels) != Some(&stack.name) {
-            ", because this project has not created it: remove it, or use another name"
+            refusal.suffixed(
+                ", because this project has not created it: remove it, or use another name",
+            )
         } else if options.change_addresses {
             plan.recreated.push(network);
             continue;
         } else {
-            " with this command: run 'skep compose up -d' without --no-recreate"
+            refusal
+                .suffixed(" with this command")
+                .mention("run", "skep compose up -d")
+                .advise(" without --no-recreate")
         };
-        let message = format!("network {name} exists, and its {setting} cannot change{remedy}");
-        network.origin.error(diagnostics, message);
+        network.origin.error(diagnostics, refusal);
     }
     plan.create = to_create(stack, cluster, &plan.recreated, diagnostics);
     for network in stack.networks.iter().filter(|_| !plan.recreated.is_empty()) {
@@ -72,7 +82,9 @@ fn check_nodes(
     let conflict = match client.post_json::<DeployPlan>("/skep/deploy-plan", &request) {
         Err(error) if error.is_not_found() => {
             return Err(plain(
-                "this manager's release cannot change a network: run 'skep compose down' first",
+                Problem::new("this manager's release cannot change a network")
+                    .mention("run", "skep compose down")
+                    .advise(" first"),
             ));
         }
         plan => plan?.subnet_conflict,
@@ -103,10 +115,9 @@ fn to_create(
             continue;
         }
         if network.external {
-            let message = format!(
-                "the external network {name:?} does not exist: create it with \
-                 'skep network create {name}'"
-            );
+            let message = Problem::new(format!("the external network {name:?} does not exist"))
+                .about(name)
+                .run("create it with", format!("skep network create {name}"));
             origin.error(diagnostics, message);
         } else if create.iter().all(|planned| planned.name != *name) {
             let existing = kept.clone().map(|it| (&it.name, subnet(Some(&it.ipam))));

@@ -6,6 +6,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
 use skep_model::container::LEVEL;
 use skep_model::engine::service::{PortConfig, Service};
+use skep_model::problem::Problem;
 use skep_model::service::sharing::SERVICE_PREFIX;
 
 use super::services::ServicePlan;
@@ -67,7 +68,7 @@ pub(crate) fn check_ports(
                     let message = format!(
                         "port {number}/{protocol} is also published by service {other}: change or stop one"
                     );
-                    service.desired.origin.error(diagnostics, message);
+                    service.desired.origin.error(diagnostics, Problem::new(message).about(other));
                 }
             }
             others.push((name.clone(), port.clone(), true));
@@ -121,7 +122,7 @@ pub(crate) fn sort(
                  port in one deploy, and add it in the next",
                 others.join(", ")
             );
-            service.desired.origin.error(diagnostics, message);
+            service.desired.origin.error(diagnostics, Problem::new(message).about_all(others));
             break;
         }
     }
@@ -176,7 +177,7 @@ mod tests {
                     let names: Vec<&str> = sorted.iter().map(ServicePlan::name).collect();
                     assert_eq!(names.join(" "), expected);
                 }
-                [error] => assert!(error.message.starts_with(expected), "{desired}: {error}"),
+                [error] => assert!(error.message.cause.starts_with(expected), "{desired}: {error}"),
                 errors => panic!("{errors:?}"),
             }
         }

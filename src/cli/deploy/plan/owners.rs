@@ -10,6 +10,7 @@ use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::StartMode;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
 
 use super::services::ServicePlan;
@@ -37,7 +38,7 @@ pub(crate) fn resolve(
             None => {}
             Some(Err(cause)) => origin.error(
                 diagnostics,
-                format!("cannot join the network of container {name:?}: {cause}"),
+                cause.prefixed(format!("cannot join the network of container {name:?}: ")),
             ),
             Some(Ok(owner)) => {
                 mode = format!("{SERVICE_PREFIX}{}", owner.spec.name);
@@ -66,15 +67,22 @@ fn find<'a>(
     cluster: &'a Cluster,
     stack: &str,
     name: &str,
-) -> Result<&'a Service, String> {
-    const MISSING: &str = "it does not exist: check the name with 'skep ps', or start it first";
+) -> Result<&'a Service, Problem> {
+    let missing = || {
+        Problem::new("it does not exist")
+            .mention("check the name with", "skep ps")
+            .advise(", or start it first")
+    };
     let container: ContainerInspect = match client.get(&container_path(name, "json")) {
-        Err(error) if error.is_not_found() => return Err(MISSING.to_owned()),
-        found => found.map_err(|error| error.to_string())?,
+        Err(error) if error.is_not_found() => return Err(missing()),
+        found => found.map_err(|error| error.problem())?,
     };
     let id = label::SERVICE_ID.get(&container.config.labels);
-    let mut owner =
-        cluster.services.iter().find(|service| Some(service.id.as_str()) == id).ok_or(MISSING)?;
+    let mut owner = cluster
+        .services
+        .iter()
+        .find(|service| Some(service.id.as_str()) == id)
+        .ok_or_else(missing)?;
     let joined = network_mode(&owner.spec).strip_prefix(SERVICE_PREFIX);
     if let Some(name) = joined {
         owner =
@@ -83,7 +91,11 @@ fn find<'a>(
     let cause = match stack_of(&owner.spec.labels) {
         Some(own) if own == stack => "that network belongs to this project: write service:NAME",
         _ if network_mode(&owner.spec) == SHAREABLE => return Ok(owner),
-        None => "it belongs to no project: start it with 'skep run' or from a Compose file",
+        None => {
+            return Err(Problem::new("it belongs to no project")
+                .mention("start it with", "skep run")
+                .advise(" or from a Compose file"));
+        }
         _ if !can_own(&owner.spec)
             || matches!(&*container.host_config.network_mode, "host" | "none") =>
         {
@@ -92,7 +104,7 @@ fn find<'a>(
         _ if !container.state.running || owner.is_held() => "it is not running: start it first",
         Some(_) => return Ok(owner),
     };
-    Err(cause.to_owned())
+    Err(cause.into())
 }
 
 fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Diagnostics) {

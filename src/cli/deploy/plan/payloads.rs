@@ -15,6 +15,7 @@ use skep_model::engine::Driver;
 use skep_model::engine::payload::{Payload, PayloadComparison, PayloadSpec};
 use skep_model::label;
 use skep_model::payload::NAME_CHARS_MAX;
+use skep_model::problem::Problem;
 
 use crate::client::Client;
 use crate::deploy::removal::Removal;
@@ -68,10 +69,10 @@ impl PayloadPlan {
                 }
                 (None, Some(found)) => plan.select_version(name, name, &found.id),
                 (None, None) => {
-                    let message = format!(
-                        "the external {kind} {name:?} does not exist: create it with \
-                         'skep {kind} create {name} FILE'"
-                    );
+                    let message =
+                        Problem::new(format!("the external {kind} {name:?} does not exist"))
+                            .about(name)
+                            .mention("create it with", format!("skep {kind} create {name} FILE"));
                     desired.origin.error(diagnostics, message);
                     plan.select_version(name, name, PLACEHOLDER_ID);
                 }

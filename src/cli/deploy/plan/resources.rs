@@ -7,6 +7,7 @@ use skep_compose::stack::{Stack, Standby};
 use skep_model::engine::swarm::Swarm;
 use skep_model::engine::volume::{Volume, VolumeCreate};
 use skep_model::kind::ServiceKind;
+use skep_model::problem::Problem;
 use skep_model::standby::LEVEL;
 
 use super::services::ServicePlan;
@@ -25,7 +26,7 @@ pub(crate) fn reject_relative_binds(stack: &Stack, diagnostics: &mut Diagnostics
                  or an absolute path on the node, or deploy on the node",
                 path.display()
             );
-            service.origin.error(diagnostics, message);
+            service.origin.error(diagnostics, Problem::new(message).about(path.display()));
         }
     }
 }
@@ -64,21 +65,20 @@ pub(crate) fn check_volume_options(
     }
 }
 
-fn explain_options(name: &str, node: &str, found: &Volume, service: &ServicePlan) -> String {
+fn explain_options(name: &str, node: &str, found: &Volume, service: &ServicePlan) -> Problem {
+    let exists = Problem::new(format!("volume {name} exists on {node}")).about(name);
     if found.options.is_empty() {
-        return format!(
-            "volume {name} exists on {node} without driver options, and may have data: give the \
-             new volume another name"
+        return exists.suffixed(
+            " without driver options, and may have data: give the new volume another name",
         );
     }
-    let removal = match service.desired.spec.kind() {
-        ServiceKind::Compose => "run 'skep compose down' and",
-        _ => "remove its services, and run",
+    let problem = exists.suffixed(" with other driver options");
+    let remove = format!("skep volume rm --node {node} {name}");
+    let problem = match service.desired.spec.kind() {
+        ServiceKind::Compose => problem.mention("run", "skep compose down").mention(" and", remove),
+        _ => problem.mention("remove its services, and run", remove),
     };
-    format!(
-        "volume {name} exists on {node} with other driver options: {removal} 'skep volume rm --node \
-         {node} {name}', which keeps the files on its device"
-    )
+    problem.advise(", which keeps the files on its device")
 }
 
 /// Warns of a port on an address that no node is known to have, such as that of a former host. Only
@@ -118,17 +118,17 @@ pub(crate) fn check_external_volumes(
     diagnostics: &mut Diagnostics,
 ) -> Result<(), CliError> {
     for (name, origin) in &stack.external_volumes {
-        if name.contains("{{") || cluster.volumes.iter().any(|volume| volume.name == *name) {
+        if name.as_str().contains("{{") || cluster.volumes.iter().any(|volume| volume.name == *name)
+        {
             continue;
         }
         // The cluster's list may lack a volume that was just created.
-        match client.get_text(&format!("/volumes/{}", encode(name))) {
+        match client.get_text(&format!("/volumes/{}", encode(name.as_str()))) {
             Ok(_) => {}
             Err(error) if error.is_not_found() => {
-                let message = format!(
-                    "no node has the external volume {name:?}: create it with \
-                     'skep volume create {name}'"
-                );
+                let message = Problem::new(format!("no node has the external volume {name:?}"))
+                    .about(name)
+                    .run("create it with", format!("skep volume create {name}"));
                 origin.error(diagnostics, message);
             }
             Err(error) => return Err(error),
@@ -147,7 +147,8 @@ pub(crate) fn check_standbys(
         if cluster.feature_level < LEVEL {
             origin.error(
                 diagnostics,
-                format!("a standby needs feature level {LEVEL}: see 'skep help upgrading'"),
+                Problem::new(format!("a standby needs feature level {LEVEL}"))
+                    .run("see", "skep help upgrading"),
             );
         } else if cluster.nodes.len() < 2 {
             // The survivor of two machines must be able to deploy the unchanged file.
@@ -156,7 +157,10 @@ pub(crate) fn check_standbys(
         } else if !node.is_empty()
             && !cluster.nodes.iter().any(|it| [&it.id, &it.description.hostname].contains(&node))
         {
-            origin.error(diagnostics, format!("node {node:?} not found: see 'skep node ls'"));
+            origin.error(
+                diagnostics,
+                Problem::new(format!("node {node:?} not found")).run("see", "skep node ls"),
+            );
         }
     }
 }

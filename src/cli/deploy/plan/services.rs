@@ -8,12 +8,14 @@ use serde_json::Value;
 use skep_base::collections::BTreeSet;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Service as Wanted;
+use skep_model::data_name::DataName;
 use skep_model::dependency::Dependency;
 use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::error_code::ErrorCode;
 use skep_model::label;
 use skep_model::network::PREDEFINED;
+use skep_model::problem::Problem;
 
 use super::images::Images;
 use super::payloads::PayloadPlan;
@@ -66,8 +68,8 @@ impl ServicePlan {
             .filter(|it| Some(&it.service) != self.port_successor.as_ref())
     }
 
-    pub(crate) fn adds_mount(&self, source: &str) -> bool {
-        let has_mount = |spec: &ServiceSpec| mounts(spec).iter().any(|it| it.source == source);
+    pub(crate) fn adds_mount(&self, source: &DataName) -> bool {
+        let has_mount = |spec: &ServiceSpec| mounts(spec).iter().any(|it| *source == *it.source);
         has_mount(&self.desired.spec) && !self.current.iter().any(|it| has_mount(&it.spec))
     }
 
@@ -166,7 +168,7 @@ impl Planner<'_> {
                 let name = &current.spec.name;
                 let message =
                     format!("service {name} exists outside this stack: rename or remove one");
-                desired.origin.error(diagnostics, message);
+                desired.origin.error(diagnostics, Problem::new(message).about(name));
                 return Ok(None);
             }
             keep_counters(&mut desired.spec, &current.spec);
@@ -193,8 +195,8 @@ impl Planner<'_> {
         let keep = |pinned| update_state::keep(pinned, &desired, self.cluster, (&client, &check));
         let check = match pinned.and_then(keep) {
             Ok(check) => check,
-            Err(CliError::Daemon { message, .. }) => {
-                desired.origin.error(diagnostics, without_wrapping(&message));
+            Err(CliError::Daemon { problem, .. }) => {
+                desired.origin.error(diagnostics, without_wrapping(&problem));
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -203,7 +205,7 @@ impl Planner<'_> {
             report(move_own_tag(ctx, image_of(&check.spec)));
         }
         // Services with the same image get the same warning.
-        for warning in check.warnings {
+        for warning in check.warnings.iter().map(|text| check.details.of(text)) {
             if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
                 desired.origin.warning(diagnostics, warning);
             }

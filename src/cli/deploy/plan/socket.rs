@@ -6,6 +6,7 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_model::engine::deploy::DeployPlan;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use super::services::ServicePlan;
 use crate::deploy::cluster::Cluster;
@@ -20,7 +21,7 @@ pub(crate) fn place(
     cluster: &Cluster,
     plan_data: &dyn Fn(&[ServicePlan]) -> Result<DeployPlan, CliError>,
     diagnostics: &mut Diagnostics,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<Problem>, CliError> {
     let mut notes = Vec::new();
     if services.iter().all(|it| cluster_access(&it.desired.spec).is_none()) {
         return Ok(notes);
@@ -103,12 +104,15 @@ fn replicas_per_node(spec: &ServiceSpec) -> u64 {
     limit.filter(|limit| *limit > 0).unwrap_or(u64::MAX)
 }
 
-fn note(name: &str, access: ApiAccess) -> String {
+fn note(name: &str, access: ApiAccess) -> Problem {
     let grant = match access {
         ApiAccess::Full => {
             "root access to every node. To allow only reading, mount /var/run/docker-readonly.sock"
         }
         ApiAccess::ReadOnly => "read access to the logs and environment of every container",
     };
-    format!("Service {name} runs on a manager, where its Docker socket grants {grant}")
+    Problem::new(format!(
+        "Service {name} runs on a manager, where its Docker socket grants {grant}"
+    ))
+    .about(name)
 }

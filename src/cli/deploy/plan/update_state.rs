@@ -4,6 +4,7 @@ use skep_compose::stack::{ResolveImage, Service as Wanted};
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::image::reference::Reference;
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::update_labels::UpdateLabels;
 
 use super::images::Check;
@@ -88,7 +89,9 @@ pub(crate) fn keep(
         return Ok(pinned);
     }
     let (previous, mut spec) = (previous(desired, cluster), desired.spec.clone());
-    let (mut warnings, mut state) = (std::mem::take(&mut pinned.warnings), UpdateLabels::default());
+    let mut warnings =
+        Vec::from_iter(pinned.warnings.drain(..).map(|text| pinned.details.of(&text)));
+    let mut state = UpdateLabels::default();
     copy_pin(&mut spec.task_template, &pinned.spec.task_template);
     let mut manifests = Manifests::new();
     if !desired.is_built && !desired.is_skipped {
@@ -120,11 +123,7 @@ pub(crate) fn keep(
             };
             if let Some((cause, effect)) = refusal {
                 copy_pin(&mut spec.task_template, &previous.task_template);
-                warnings.push(format!(
-                    "service {} keeps its image, because {cause}: 'skep compose -p {} update --retry' {effect}",
-                    spec.name,
-                    stack_of(&spec.labels).unwrap_or_default()
-                ));
+                warnings.push(kept_image(&spec, cause, effect));
             }
         }
         if previous.name == spec.name && image_of(previous) == image_of(&spec) {
@@ -134,8 +133,17 @@ pub(crate) fn keep(
     if image_of(&spec) != image_of(&pinned.spec) {
         pinned = check(&spec, "")?;
     }
-    pinned.warnings.extend(warnings);
+    pinned.warnings.extend(warnings.into_iter().map(|warning| pinned.details.record(warning)));
     state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
     UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);
     Ok(pinned)
+}
+
+/// Says why a service does not get the image of its tag, and the `effect` of `update --retry`.
+fn kept_image(spec: &ServiceSpec, cause: &str, effect: &str) -> Problem {
+    let (name, project) = (&spec.name, stack_of(&spec.labels).unwrap_or_default());
+    Problem::new(format!("service {name} keeps its image, because {cause}"))
+        .about(name)
+        .mention("", format!("skep compose -p {project} update --retry"))
+        .advise(format!(" {effect}"))
 }

@@ -13,6 +13,7 @@ use skep_model::image::platform::Platform;
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::image::variant::{ImageVariant, Need, select};
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use crate::client::{Client, encode};
 use crate::deploy::cluster::Cluster;
@@ -88,7 +89,7 @@ impl Image {
         let name = strip_digest(&self.name);
         let message =
             format!("image {name} is only for {offered}, but {subject} {needed}: {remedy}");
-        CliError::Daemon { status: 409, message, code: <_>::default() }
+        CliError::Daemon { status: 409, problem: message.into(), code: <_>::default() }
     }
 }
 
@@ -158,7 +159,7 @@ pub(crate) fn choose_for_deploy(
     desired: &Wanted,
     previous: Option<&ServiceSpec>,
     (cluster, eligible): (&Cluster, &[String]),
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Problem>,
 ) -> Result<Manifests, CliError> {
     let nodes = cluster.nodes.iter().filter(|it| eligible.contains(&it.id));
     // A changed `platform` is the user's request for another architecture.
@@ -189,8 +190,11 @@ pub(crate) fn choose_for_deploy(
                 return Ok(Manifests::new());
             }
             // A refusal would leave the application down.
-            Err(CliError::Daemon { message, .. }) if deployed.is_none() => {
-                warnings.push(format!("service {} keeps its last image: {message}", spec.name));
+            Err(CliError::Daemon { problem, .. }) if deployed.is_none() => {
+                let name = &spec.name;
+                warnings.push(
+                    problem.prefixed(format!("service {name} keeps its last image: ")).about(name),
+                );
                 copy_pin(&mut spec.task_template, &previous.task_template);
                 return Ok(Manifests::new());
             }
@@ -250,16 +254,17 @@ fn unused_platform(
     spec: &ServiceSpec,
     hosts: &[Platform],
     wanted: &Platform,
-) -> Option<String> {
+) -> Option<Problem> {
     let image = Image::of(client, spec)?;
     let manifests = select(&image.variants, hosts, Need::Any).ok()?.manifests;
     let mut running = image.variants.iter().filter(|it| manifests.contains(&it.manifest));
     let other = &running.find(|it| it.platform.architecture != wanted.architecture)?.platform;
-    Some(format!(
+    let text = format!(
         "service {} stays on {other}, with which it may have written data. To switch to {wanted}, \
          deploy it once with 'platform: {other}', and then with {wanted} again",
         spec.name
-    ))
+    );
+    Some(Problem::new(text).about(&spec.name))
 }
 
 /// Whether the files of both specs name the same image, as `app` and `app:latest` do.

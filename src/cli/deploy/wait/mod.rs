@@ -17,6 +17,7 @@ use skep_model::task::TaskState;
 use super::cluster;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::message::own_name;
 use crate::poll::Poller;
 use crate::tasks::ObservedTask;
 
@@ -49,7 +50,7 @@ pub(crate) fn wait_until_stopped(
         for Service { spec, .. } in &started {
             ctx.print_error(&format!(
                 "WARNING: another command has started service {} meanwhile, so it keeps running",
-                spec.name
+                own_name(&spec.name)
             ))?;
         }
         for node in busy {

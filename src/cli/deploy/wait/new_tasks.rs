@@ -5,6 +5,7 @@
 
 use skep_base::collections::BTreeSet;
 use skep_model::engine::service::Service;
+use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::verdict::Verdict;
 
@@ -25,7 +26,7 @@ pub(crate) enum Restart {
     /// Its programs run or have completed, whatever their health.
     Started,
     /// Its tasks keep failing, last with this error.
-    Failed(String),
+    Failed(Problem),
 }
 
 /// Follows the tasks that one service gets after a change.
@@ -63,7 +64,7 @@ impl NewTasks {
         &mut self,
         service: &Service,
         snapshot: &Snapshot,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         let is_server = self.is_server(service);
         let is_new = |task: &&ObservedTask| self.earlier.iter().all(|old| old.id != task.id);
         let tasks: Vec<&ObservedTask> = snapshot.tasks_of(&service.id).filter(is_new).collect();
@@ -73,9 +74,9 @@ impl NewTasks {
                 && tasks.iter().all(|task| task.has_ended());
         for task in tasks {
             match task.verdict {
-                Verdict::Unhealthy => return Some("its health check fails".to_owned()),
+                Verdict::Unhealthy => return Some("its health check fails".into()),
                 Verdict::Completed if is_server => {
-                    return Some("it has exited with status 0".to_owned());
+                    return Some("it has exited with status 0".into());
                 }
                 Verdict::Failed => {
                     self.failed.insert(task.id.clone());
@@ -128,7 +129,7 @@ mod tests {
         assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting);
         assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting);
         let second = [task("b", TaskState::Rejected), task("c", TaskState::Preparing)];
-        assert_eq!(new_tasks.restart(&service, &second), Restart::Failed("error of b".to_owned()));
+        assert_eq!(new_tasks.restart(&service, &second), Restart::Failed("error of b".into()));
         let third = [task("b", TaskState::Rejected), task("c", TaskState::Starting)];
         assert_eq!(new_tasks.restart(&service, &third), Restart::Started);
     }

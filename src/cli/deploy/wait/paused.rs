@@ -5,7 +5,7 @@ use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::service::Service;
 use skep_model::engine::state::RunState;
 use skep_model::label;
-use skep_model::volume::argument;
+use skep_model::problem::{Problem, argument};
 
 use crate::client::Client;
 use crate::deploy::cluster;
@@ -32,10 +32,12 @@ pub(crate) fn check_none(client: &Client, stack: &str, names: &[String]) -> Resu
     if paused.is_empty() {
         return Ok(());
     }
-    Err(plain(format!(
-        "these containers are paused, so they are not ready: {}. To resume them, run 'skep \
-         unpause {}'",
-        paused.join(", "),
-        paused.join(" ")
-    )))
+    Err(plain(
+        Problem::new(format!(
+            "these containers are paused, so they are not ready: {}",
+            paused.join(", ")
+        ))
+        .separated_by(". ")
+        .run("To resume them, run", format!("skep unpause {}", paused.join(" "))),
+    ))
 }

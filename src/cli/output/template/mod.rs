@@ -36,7 +36,7 @@ pub enum TemplateError {
 
 impl From<TemplateError> for CliError {
     fn from(error: TemplateError) -> Self {
-        Self::Plain(error.to_string())
+        Self::Plain(error.to_string().into())
     }
 }
 

@@ -29,7 +29,7 @@ impl ActionRunner {
         };
         for Mount { target, kind, .. } in self.image_mounts(task, &image.to_string()) {
             let MountKind::Volume { name, .. } = kind else { continue };
-            for writer in self.runtime.running_writers(std::slice::from_ref(&name))? {
+            for writer in self.runtime.running_writers(&[name.into()])? {
                 if is_predecessor(writer) && self.runtime.is_running(writer)? {
                     return Err(StepError::host(format!(
                         "task {writer} still writes to {target}, which the image declares as \

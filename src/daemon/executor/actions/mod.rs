@@ -30,6 +30,7 @@ use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
 use skep_model::local_data::DataLabels;
 use skep_model::node::NodeDescription;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
 use skep_model::security::registry_auth::RegistryAuth;
 use skep_model::service::RestartCondition;
@@ -92,7 +93,7 @@ pub(crate) enum ActionResult {
 
 /// A failed step. Only the message and the flags leave this module.
 struct StepError {
-    err: String,
+    err: Problem,
     temporary: bool,
     /// The container itself failed to start.
     starting: bool,
@@ -263,7 +264,7 @@ impl ActionRunner {
                 &prepared_bundle
             {
                 let point = point.to_string_lossy().into_owned();
-                return Ok(Some(Outcome::AwaitsMount { point, err: err.to_string() }));
+                return Ok(Some(Outcome::AwaitsMount { point, err: err.problem() }));
             }
             if let Err(RuntimeError::Data(DataError::WrongData { name, mismatch })) =
                 &prepared_bundle
@@ -439,7 +440,7 @@ impl ActionRunner {
             });
         pulled.map_err(|error| {
             // Docker's message first, because users search for it, then the cause.
-            let err = format!("No such image: {name}: {}", error.err);
+            let err = error.err.prefixed(format!("No such image: {name}: "));
             Outcome::from(StepError { err, ..error })
         })
     }
@@ -461,7 +462,7 @@ impl ActionRunner {
 
 fn parse_reference(name: &str) -> Result<Reference, StepError> {
     Reference::parse(name).map_err(|err| StepError {
-        err: format!("invalid reference format: {err}"),
+        err: format!("invalid reference format: {err}").into(),
         temporary: false,
         starting: false,
     })
@@ -487,32 +488,37 @@ impl StepError {
     fn pulling(failed: FetchError, image: &Reference, has_credentials: bool) -> Self {
         let FetchError { error, note } = failed;
         let is_denied = error.kind() == ErrorKind::Denied;
-        let (mut step_error, registry) = (Self::from(error), image.domain());
+        let mut step_error = Self::from(error);
+        let (mut problem, registry) = (step_error.err, image.domain());
         if is_denied && has_credentials {
-            step_error.err += &format!(
-                "; replace the stored credentials with 'skep login --cluster {registry}' on a manager"
-            );
+            let command = format!("skep login --cluster {registry}");
+            problem = problem
+                .next_remedy("; ")
+                .mention("replace the stored credentials with", command)
+                .advise(" on a manager");
         } else if is_denied {
-            step_error.err += &format!(
-                "; if the image is private, run 'skep login {registry}' and 'skep service update \
-                 --with-registry-auth' on a manager"
-            );
+            problem = problem
+                .next_remedy("; ")
+                .mention("if the image is private, run", format!("skep login {registry}"))
+                .mention(" and", "skep service update --with-registry-auth")
+                .advise(" on a manager");
         }
         if !note.is_empty() {
-            step_error.err += &format!("; {note}");
+            problem = problem.suffixed(&format!("; {note}"));
         }
+        step_error.err = problem;
         step_error
     }
 
     /// A host error, which is worth retrying.
-    fn host(err: String) -> Self {
-        Self { err, temporary: true, starting: false }
+    fn host(err: impl Into<Problem>) -> Self {
+        Self { err: err.into(), temporary: true, starting: false }
     }
 
     /// A container start failure, with Docker's message.
     fn starting(err: RuntimeError) -> Self {
         let error = Self::from(err);
-        Self { err: format!("starting container failed: {}", error.err), starting: true, ..error }
+        Self { err: error.err.prefixed("starting container failed: "), starting: true, ..error }
     }
 }
 
@@ -525,7 +531,7 @@ impl From<StepError> for Outcome {
 
 impl From<RuntimeError> for StepError {
     fn from(err: RuntimeError) -> Self {
-        Self { temporary: err.is_temporary(), err: err.full_text(), starting: false }
+        Self { temporary: err.is_temporary(), err: err.problem(), starting: false }
     }
 }
 
@@ -534,7 +540,7 @@ impl From<ImageError> for StepError {
         // As in Docker, an unavailable image fails the task, and its replacement retries with
         // backoff.
         let temporary = matches!(err.kind(), ErrorKind::NoSpace);
-        Self { err: error_chain::format(&err), temporary, starting: false }
+        Self { err: Problem::from_error(&err), temporary, starting: false }
     }
 }
 

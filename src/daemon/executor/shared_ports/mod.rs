@@ -20,6 +20,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_host::net::listeners::ListeningSocket;
 use skep_logic::allocator::EPHEMERAL_PORTS;
 use skep_logic::worker::io::RefusedPort;
+use skep_model::problem::Problem;
 use skep_model::protocol::control::{PortError, PortFault, RouteStats};
 use skep_model::protocol::route::{ListenKey, Listener, RouteTable};
 use skep_model::service::PublishMode;
@@ -45,7 +46,7 @@ pub(super) struct SharedPorts {
     /// interrupt the service.
     inherited: BTreeSet<ListenKey>,
     /// The addresses of shared ports that are left to another program, with the warning for each.
-    conflicts: BTreeMap<ListenKey, String>,
+    conflicts: BTreeMap<ListenKey, Problem>,
     /// The program found for each refused port, with its socket. The search reads all of `/proc`.
     programs: BTreeMap<ListenKey, (ListeningSocket, Option<String>)>,
 }
@@ -170,7 +171,7 @@ impl SharedPorts {
                     }
                 }
                 PortFault::NoSuchAddress | PortFault::Forbidden | PortFault::Errno(_) => {
-                    refused.insert(key, error.to_string());
+                    refused.insert(key, error.problem());
                 }
             }
         }
@@ -188,23 +189,33 @@ impl SharedPorts {
         key: ListenKey,
         socket: Option<ListeningSocket>,
         is_partial: bool,
-    ) -> String {
+    ) -> Problem {
         let Some(socket) = socket else {
-            return PortError { key, fault: PortFault::InUse }.to_string();
+            return PortError { key, fault: PortFault::InUse }.problem();
         };
         if self.programs.get(&key).is_none_or(|(known, _)| *known != socket) {
             self.programs.insert(key, (socket, socket.program()));
         }
         let program = self.programs.get(&key).and_then(|(_, program)| program.as_deref());
-        let remedy = if is_partial {
-            "; the node's other addresses are not affected. Choose the addresses with interface= \
-             or host_ip=, or stop that program and restart the skep daemon"
+        let cause =
+            format!("port {key} is already in use by {}", program.unwrap_or("another program"));
+        let (detail, remedy) = if is_partial {
+            (
+                "",
+                "the node's other addresses are not affected. Choose the addresses with interface= \
+             or host_ip=, or stop that program and restart the skep daemon",
+            )
         } else if socket.address.is_unspecified() {
-            ", which listens on all addresses; stop it, make it listen on a loopback address only, \
-             or publish another port"
+            (
+                ", which listens on all addresses",
+                "stop it, make it listen on a loopback address only, or publish another port",
+            )
         } else {
-            "; stop it, choose another address with interface= or host_ip=, or publish another port"
+            (
+                "",
+                "stop it, choose another address with interface= or host_ip=, or publish another port",
+            )
         };
-        format!("port {key} is already in use by {}{remedy}", program.unwrap_or("another program"))
+        Problem::new(cause + detail).separated_by("; ").advise(remedy)
     }
 }

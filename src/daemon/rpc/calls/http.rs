@@ -11,6 +11,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
 use skep_base::id::NodeId;
 use skep_host::peers::with_timeout;
+use skep_model::data_name::DataName;
 use skep_model::engine::ErrorBody;
 use skep_model::engine::container::{ContainerInspect, ContainerSummary};
 use skep_model::engine::event::EventMessage;
@@ -60,13 +61,15 @@ impl RpcClient {
     pub async fn data_status(
         &self,
         node: NodeId,
-        name: &str,
+        name: &DataName,
         measure: bool,
         with_version: bool,
         timeout: Duration,
     ) -> io::Result<DataStatus> {
-        let target =
-            format!("/skep/data?name={}&size={measure}&version={with_version}", encode(name));
+        let target = format!(
+            "/skep/data?name={}&size={measure}&version={with_version}",
+            encode(name.as_str())
+        );
         let body = self.fetch(node, Request::get(&*target), LINE_BYTES_MAX, timeout).await?;
         Ok(serde_json::from_slice(&body)?)
     }
@@ -116,22 +119,23 @@ impl RpcClient {
     }
 
     /// Blocks.
-    pub fn restore_points(&self, node: NodeId, name: &str) -> io::Result<Vec<RestorePoint>> {
-        let request = Request::get(&*format!("/skep/restore-points?name={}", encode(name)));
+    pub fn restore_points(&self, node: NodeId, name: &DataName) -> io::Result<Vec<RestorePoint>> {
+        let request =
+            Request::get(&*format!("/skep/restore-points?name={}", encode(name.as_str())));
         let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, POINTS_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Blocks.
-    pub fn inspect_volume(&self, node: NodeId, name: &str) -> io::Result<Volume> {
-        let request = Request::get(&*format!("/volumes/{}", encode(name)));
+    pub fn inspect_volume(&self, node: NodeId, name: &DataName) -> io::Result<Volume> {
+        let request = Request::get(&*format!("/volumes/{}", encode(name.as_str())));
         let body = block_on(self.fetch(node, request, LINE_BYTES_MAX, INSPECT_TIMEOUT))?;
         Ok(serde_json::from_slice(&body)?)
     }
 
     /// Blocks.
-    pub fn remove_volume(&self, node: NodeId, name: &str) -> io::Result<()> {
-        let request = Request::delete(&*format!("/volumes/{}", encode(name)));
+    pub fn remove_volume(&self, node: NodeId, name: &DataName) -> io::Result<()> {
+        let request = Request::delete(&*format!("/volumes/{}", encode(name.as_str())));
         block_on(self.fetch(node, request, 0, REMOVE_TIMEOUT)).map(drop)
     }
 
@@ -146,9 +150,9 @@ impl RpcClient {
         self.open(node, Request::get("/events")).await.map(EventStream)
     }
 
-    /// Opens a connection for the protocol of `host::transfer`. Blocks, and so does the socket.
+    /// Opens a connection for the protocol of `skep_transfer`. Blocks, and so does the socket.
     pub(crate) fn open_volume_transfer(&self, node: NodeId) -> Result<UnixStream, PassError> {
-        let socket = block_on(self.connect_api(node)).map_err(|it| PassError::Busy(it.message))?;
+        let socket = block_on(self.connect_api(node)).map_err(|it| PassError::Busy(it.problem))?;
         let request = post("/skep/volume-transfer").header("connection", "Upgrade");
         let upgrade = async {
             let response = exchange(socket, request.header("upgrade", "tcp"));
@@ -161,9 +165,9 @@ impl RpcClient {
         match block_on(upgrade).map_err(PassError::Connection)? {
             (StatusCode::SWITCHING_PROTOCOLS, socket) => Ok(socket),
             (StatusCode::NOT_FOUND, _) => {
-                Err(PassError::Failed("it runs an older release; upgrade it".to_owned()))
+                Err(PassError::Failed("it runs an older release; upgrade it".into()))
             }
-            (status, _) => Err(PassError::Busy(format!("it responded HTTP/1.1 {status}"))),
+            (status, _) => Err(PassError::Busy(format!("it responded HTTP/1.1 {status}").into())),
         }
     }
 
@@ -197,7 +201,7 @@ impl RpcClient {
             StatusCode::CONFLICT => io::ErrorKind::ResourceBusy,
             _ => io::ErrorKind::Other,
         };
-        Err(io::Error::new(kind, error.message))
+        Err(io::Error::new(kind, error.details.of(&error.message)))
     }
 }
 

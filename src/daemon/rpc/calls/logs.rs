@@ -93,7 +93,7 @@ async fn fetch(
     let outcome = async {
         let mut connection = match dial(&shared, node, Call::Logs).await {
             Ok(connection) => connection,
-            Err(error) => return LogMessage::Failed(error.message),
+            Err(error) => return LogMessage::Failed(error.to_string()),
         };
         match relay(&mut connection, request, &messages).await {
             Ok(()) => LogMessage::Finished,

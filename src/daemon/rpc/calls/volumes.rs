@@ -12,6 +12,7 @@ use skep_logic::command::Command;
 use skep_logic::command::Reply;
 use skep_logic::node::COMMAND_TIMEOUT_SECS;
 use skep_logic::volume_usage;
+use skep_model::data_name::DataName;
 use skep_model::protocol::peer::{Call, Message, Refusal};
 
 use super::dial_manager;
@@ -25,8 +26,8 @@ impl RpcClient {
     /// Asks the leader, or any manager if none is known, which of `names` services refer to.
     pub(crate) fn query_volumes(
         &self,
-        names: BTreeSet<String>,
-        reply_tx: Responder<BTreeSet<String>>,
+        names: BTreeSet<DataName>,
+        reply_tx: Responder<BTreeSet<DataName>>,
     ) {
         self.spawn(async move |shared: Arc<Shared>| {
             reply(&reply_tx, request(&shared, names).await.map_err(RequestError::Host));
@@ -34,7 +35,7 @@ impl RpcClient {
     }
 }
 
-async fn request(shared: &Shared, names: BTreeSet<String>) -> Result<BTreeSet<String>, String> {
+async fn request(shared: &Shared, names: BTreeSet<DataName>) -> Result<BTreeSet<DataName>, String> {
     let mut connection = dial_manager(shared, Call::Volumes).await?;
     match connection.request(&Message::VolumeNames(names), RESPONSE_TIMEOUT).await {
         Ok(Message::VolumeNames(referenced)) => Ok(referenced),

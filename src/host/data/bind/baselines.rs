@@ -15,8 +15,8 @@ use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::Fingerprint;
-use skep_model::local_data::contains;
 use skep_model::volume::NODE_VOLUMES_MAX;
 use skep_os::disk::state_file;
 use skep_transfer::rounds::Tree;
@@ -32,7 +32,7 @@ const VERSION: u16 = 1;
 
 #[derive(Serialize, Deserialize)]
 struct StoredBaseline {
-    path: String,
+    path: DataName,
     digest: String,
     entries: BTreeMap<String, String>,
 }
@@ -49,19 +49,19 @@ impl Baselines {
         Self { directory: data_root.join(DIRECTORY), write_lock: Mutex::new(()) }
     }
 
-    fn file(&self, name: &str) -> PathBuf {
+    fn file(&self, name: &DataName) -> PathBuf {
         self.directory.join(Tree::key(name))
     }
 
     /// `None` if the bind has no baseline, or its file is damaged.
-    pub(in crate::data) fn get(&self, name: &str) -> Option<Fingerprint> {
+    pub(in crate::data) fn get(&self, name: &DataName) -> Option<Fingerprint> {
         let stored = state_file::read(&self.file(name), Kind::BIND_BASELINE, VERSION);
         let StoredBaseline { path, digest, entries } = stored.ok()??;
-        (path == name).then_some(Fingerprint { digest, entries })
+        (path == *name).then_some(Fingerprint { digest, entries })
     }
 
     /// Stores or drops a baseline. Writes nothing if it is unchanged.
-    pub fn set(&self, name: &str, baseline: Option<Fingerprint>) -> Result<(), DataError> {
+    pub fn set(&self, name: &DataName, baseline: Option<Fingerprint>) -> Result<(), DataError> {
         let _guard = self.write_lock.lock();
         if self.get(name) == baseline {
             return Ok(());
@@ -72,13 +72,13 @@ impl Baselines {
         };
         create_dir(&self.directory, 0o700)?;
         make_room(&self.directory)?;
-        let stored = StoredBaseline { path: name.to_owned(), digest, entries };
+        let stored = StoredBaseline { path: name.clone(), digest, entries };
         state_file::write(&file, Kind::BIND_BASELINE, VERSION, &stored)
             .map_err(|err| failed(&file, err))
     }
 
     /// Makes the present content of the bind its baseline.
-    fn record(&self, name: &str) {
+    fn record(&self, name: &DataName) {
         let version = fs_timeout::access(name, |path| Ok(version::read(path)));
         let baseline = version.ok().flatten().map(|version| version.fingerprint());
         let stored = self.set(name, baseline);
@@ -88,16 +88,16 @@ impl Baselines {
 
 impl Volumes {
     /// Records the content of the configuration at and below `root`, which a move takes away.
-    pub(in crate::data) fn record_moved_baselines(&self, root: &str) {
+    pub(in crate::data) fn record_moved_baselines(&self, root: &DataName) {
         for (name, claim) in &self.current_claims() {
-            if claim.is_unwritten && contains(root, name) {
+            if claim.is_unwritten && root.contains(name) {
                 self.baselines.record(name);
             }
         }
     }
 
     /// Records the content of those of these binds that are live configuration with a standby.
-    pub(crate) fn record_standby_baselines(&self, names: &[String]) {
+    pub(crate) fn record_standby_baselines(&self, names: &[DataName]) {
         for name in names {
             let Some(claim) = self.claim(name) else { continue };
             // The claim of a promotion arrives before its files.
@@ -131,7 +131,7 @@ mod tests {
     #[test]
     fn the_file_format_is_stable() {
         let stored = StoredBaseline {
-            path: "/a".to_owned(),
+            path: "/a".into(),
             digest: "d".to_owned(),
             entries: [("f".to_owned(), "1".to_owned())].into(),
         };

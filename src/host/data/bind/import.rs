@@ -10,12 +10,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::Fingerprint;
+use skep_model::problem::Problem;
 
 use super::Obstacle;
 use super::merge::Merge;
 use super::publish::{Previous, add_missing, create_staging, staging_name, unused_path};
-use crate::data::archive::{ImportError, ImportMode, Importer, extract};
+use crate::data::archive::{ImportError, ImportMode, Importer, explain_in_use, extract};
 use crate::data::error::{DataError, IoContext};
 use crate::data::files::remove_tree;
 use crate::data::tasks::Mounts;
@@ -29,7 +31,7 @@ impl Importer<'_> {
     /// `baseline`. Returns the path of the files that it has set aside.
     pub fn merge_bind(
         &self,
-        name: &str,
+        name: &DataName,
         source: &mut dyn Read,
         baseline: Option<&Fingerprint>,
     ) -> Result<Option<PathBuf>, ImportError> {
@@ -39,14 +41,14 @@ impl Importer<'_> {
     /// Returns the path of the files that an update has set aside.
     pub(in crate::data) fn import_bind(
         &self,
-        name: &str,
+        name: &DataName,
         source: &mut dyn Read,
         mode: ImportMode,
         baseline: Option<&Fingerprint>,
     ) -> Result<Option<PathBuf>, ImportError> {
         let (path, subject) = (self.volumes.locate_data(name)?.0, format!("import {name}"));
         let turn = self.volumes.transfers.wait_for_turn(&subject);
-        let _turn = turn.map_err(|err| ImportError::Conflict(err.to_string()))?;
+        let _turn = turn.map_err(|err| ImportError::Conflict(err.problem()))?;
         let is_mount = path.is_dir() && self.volumes.obstacle(&path)? == Some(Obstacle::MountPoint);
         let hidden = staging_name("import", name);
         let staging = if is_mount { path.join(hidden) } else { path.with_file_name(hidden) };
@@ -70,38 +72,36 @@ impl Importer<'_> {
     }
 
     /// An update tolerates the tasks that mount the path, but not the writers of data inside it.
-    fn check_bind_unused(&self, name: &str, mode: ImportMode) -> Result<(), ImportError> {
+    fn check_bind_unused(&self, name: &DataName, mode: ImportMode) -> Result<(), ImportError> {
         let transfers = &self.volumes.transfers;
         if transfers.binds_around(name).iter().any(|bind| transfers.is_moving(bind)) {
-            return Err(ImportError::Conflict(format!(
-                "{name:?} is being moved: try again when the move has ended"
-            )));
+            return Err(ImportError::Conflict(
+                Problem::new(format!("{name:?} is being moved: try again when the move has ended"))
+                    .about(name),
+            ));
         }
         let find_user = |counted| -> Result<Option<TaskId>, DataError> {
-            Ok(self.tasks.mounting(&[name.to_owned()], counted)?.pop())
+            Ok(self.tasks.mounting(std::slice::from_ref(name), counted)?.pop())
         };
         let mut user =
             if mode == ImportMode::Update { None } else { find_user(Mounts::WithReadOnly)? };
         for other in self.volumes.current_claims().keys().filter(|it| *it != name) {
-            if Path::new(other).starts_with(name) {
+            if name.contains(other) {
                 user = user.or(self.tasks.running_with(other)?);
-            } else if mode != ImportMode::Update && Path::new(name).starts_with(other) {
+            } else if mode != ImportMode::Update && other.contains(name) {
                 // A task that mounts only another path below that claim is no user.
                 user = user.or(find_user(Mounts::WithParents)?);
             }
         }
         user.map_or(Ok(()), |task| {
-            Err(ImportError::Conflict(format!(
-                "{name:?} is in use by task {task}: stop its container, or a swarm service with \
-                 'skep service scale SERVICE=0'"
-            )))
+            Err(ImportError::Conflict(explain_in_use(&format!("{name:?}"), task).about(name)))
         })
     }
 
     /// Unless this is an update, the files are a new copy that satisfies the claim on this node.
     fn publish_imported(
         &self,
-        name: &str,
+        name: &DataName,
         staged: &Path,
         path: &Path,
         mode: ImportMode,
@@ -131,7 +131,7 @@ impl Importer<'_> {
     /// sets aside. The copy that services use keeps no file that still equals the baseline.
     fn update_bind(
         &self,
-        name: &str,
+        name: &DataName,
         staged: &Path,
         path: &Path,
         baseline: Option<&Fingerprint>,
@@ -159,18 +159,20 @@ impl Importer<'_> {
 
 /// Fails if the path has content that this import may not replace.
 fn check_content(path: &Path, mode: ImportMode, is_mount: bool) -> Result<(), ImportError> {
-    let reason = match mode {
+    let explain = |reason: &str| Problem::new(format!("{path:?} {reason}")).about(path.display());
+    let problem = match mode {
         _ if !status::inspect(path, false)?.has_content => return Ok(()),
-        _ if is_mount => "is a mount point and is not empty: move its content away first",
+        _ if is_mount => explain("is a mount point and is not empty: move its content away first"),
         ImportMode::Create => {
-            "is not empty: add --replace, which keeps its content under another name"
+            explain("is not empty: add --replace, which keeps its content under another name")
         }
         ImportMode::Update if version::read(path).is_none() => {
-            "is too large for configuration files: replace it with 'skep volume import --replace'"
+            explain("is too large for configuration files")
+                .run("replace it with", "skep volume import --replace")
         }
         ImportMode::Update | ImportMode::Replace => return Ok(()),
     };
-    Err(ImportError::Conflict(format!("{path:?} {reason}")))
+    Err(ImportError::Conflict(problem))
 }
 
 /// Extracts the archive below `staging`, and returns the file or directory that replaces `path`.

@@ -26,7 +26,9 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use skep_archive::mounts::resolve;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_os::clock;
 use skep_os::mount_table;
@@ -53,7 +55,7 @@ pub(super) enum Obstacle {
 
 /// The path of a bind source without symbolic links, and its status if it exists. Fails if its file
 /// system is not mounted or does not respond.
-pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), DataError> {
+pub(super) fn locate(name: &DataName) -> Result<(PathBuf, Option<Metadata>), DataError> {
     fs_timeout::access(name, |path| {
         require_mounted(path)?;
         let status = match path.metadata() {
@@ -67,7 +69,7 @@ pub(super) fn locate(name: &str) -> Result<(PathBuf, Option<Metadata>), DataErro
 }
 
 /// Checks that the source of a bind mount exists and responds. With `create`, creates a missing one.
-pub(crate) fn prepare_source(source: &str, create: bool) -> Result<(), DataError> {
+pub(crate) fn prepare_source(source: &DataName, create: bool) -> Result<(), DataError> {
     fs_timeout::access(source, move |path| {
         require_mounted(path)?;
         if create && !path.exists() {
@@ -91,11 +93,14 @@ fn local_inode(status: &Metadata) -> u64 {
 
 impl Volumes {
     /// Like [`locate`], but refuses a path that an export, an import or a move must not copy.
-    pub(super) fn locate_data(&self, name: &str) -> Result<(PathBuf, Option<Metadata>), DataError> {
+    pub(super) fn locate_data(
+        &self,
+        name: &DataName,
+    ) -> Result<(PathBuf, Option<Metadata>), DataError> {
         let ((path, status), data_root) = (locate(name)?, resolve(&self.mounter.data_root));
-        let reason = if clean_path(name) != name {
+        let reason = if *name != clean_path(name.as_str()).as_str() {
             "its path is not normalized"
-        } else if !may_hold_data(name) || !may_hold_data(&path.to_string_lossy()) {
+        } else if !may_hold_data(name.as_str()) || !may_hold_data(&path.to_string_lossy()) {
             "it belongs to the node's system"
         } else if path.starts_with(&data_root) || data_root.starts_with(&path) {
             "it overlaps skep's data root"
@@ -104,9 +109,12 @@ impl Volumes {
         } else {
             return Ok((path, status));
         };
-        Err(DataError::Volume(format!(
-            "cannot copy {name:?}, because {reason}: name a path with an application's data"
-        )))
+        Err(DataError::Volume(
+            Problem::new(format!(
+                "cannot copy {name:?}, because {reason}: name a path with an application's data"
+            ))
+            .about(name),
+        ))
     }
 
     /// The strongest reason not to rename a path that [`locate`] has returned.

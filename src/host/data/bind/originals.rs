@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use skep_model::data_name::DataName;
 use skep_model::edits::Edits;
 use skep_model::volume_copy::Stamp;
 
@@ -30,7 +31,7 @@ impl Volumes {
     /// Like [`Self::publish_bind`].
     pub(in crate::data) fn publish_moved_bind(
         &self,
-        name: &str,
+        name: &DataName,
         staged: &Path,
         stamp: Stamp,
     ) -> Result<Previous, DataError> {
@@ -95,7 +96,7 @@ impl Volumes {
         })
     }
 
-    fn is_unwritten(&self, name: &str, stamp: Stamp) -> bool {
+    fn is_unwritten(&self, name: &DataName, stamp: Stamp) -> bool {
         for _ in 0..CLAIM_POLLS_MAX {
             if let Some(claim) = self.claim(name).filter(|it| it.stamp.id == stamp.id) {
                 return claim.is_unwritten;

@@ -8,6 +8,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
 use skep_os::clock;
 use skep_transfer::rounds::Tree;
@@ -39,9 +41,12 @@ impl Volumes {
         weakest: Obstacle,
     ) -> Result<(), DataError> {
         self.obstacle(path)?.filter(|it| *it <= weakest).map_or(Ok(()), |obstacle| {
-            Err(DataError::Volume(format!(
-                "cannot replace {path:?}, because {obstacle}: bind a directory inside it"
-            )))
+            Err(DataError::Volume(
+                Problem::new(format!(
+                    "cannot replace {path:?}, because {obstacle}: bind a directory inside it"
+                ))
+                .about(path.display()),
+            ))
         })
     }
 
@@ -49,7 +54,7 @@ impl Volumes {
     /// while `staged` exists. Other files never have the new stamp, even after a crash.
     pub(in crate::data) fn publish_bind(
         &self,
-        name: &str,
+        name: &DataName,
         staged: &Path,
         stamp: Option<Stamp>,
     ) -> Result<Previous, DataError> {
@@ -80,18 +85,18 @@ impl Volumes {
     /// Calls `work` while no other thread renames this bind source.
     pub(in crate::data) fn with_bind_locked<T>(
         &self,
-        name: &str,
+        name: &DataName,
         work: impl FnOnce() -> Result<T, DataError>,
     ) -> Result<T, DataError> {
         let subject = format!("rename {name}");
         let turn = self.transfers.wait_for_turn(&subject);
-        let _turn = turn.map_err(|err| DataError::Unavailable(err.to_string()))?;
+        let _turn = turn.map_err(|err| DataError::Unavailable(err.problem()))?;
         work()
     }
 }
 
 /// The name of the hidden directory in which an operation stages a bind source.
-pub(crate) fn staging_name(operation: &str, name: &str) -> String {
+pub(crate) fn staging_name(operation: &str, name: &DataName) -> String {
     format!(".skep-{operation}-{}", Tree::key(name))
 }
 

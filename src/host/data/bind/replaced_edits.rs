@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::ReplacedEdit;
 use skep_model::volume_copy::Stamp;
 
 /// The last publication that has set edits aside, by the name of the bind.
 #[derive(Debug, Default)]
 pub(in crate::data) struct ReplacedEdits {
-    publications: Mutex<BTreeMap<String, Publication>>,
+    publications: Mutex<BTreeMap<DataName, Publication>>,
 }
 
 #[derive(Debug)]
@@ -25,10 +26,11 @@ struct Publication {
 impl ReplacedEdits {
     /// Logs and records those of the relative paths `edited` that are now in `aside`. A repeated
     /// publication adds to the list of its earlier attempts.
-    pub(super) fn record(&self, name: &str, stamp: Stamp, edited: &[PathBuf], aside: &Path) {
+    pub(super) fn record(&self, name: &DataName, stamp: Stamp, edited: &[PathBuf], aside: &Path) {
         let mut edits = Vec::new();
         for relative in edited {
-            let (path, new_path) = (join(Path::new(name), relative), join(aside, relative));
+            let (path, new_path) =
+                (join(Path::new(name.as_str()), relative), join(aside, relative));
             if new_path.symlink_metadata().is_ok() {
                 log::warn!("this node's own version of {path:?} is set aside as {new_path:?}");
                 edits.push(ReplacedEdit {
@@ -41,12 +43,12 @@ impl ReplacedEdits {
         let earlier = publications.remove(name).filter(|earlier| earlier.stamp_id == stamp.id);
         edits.extend(earlier.into_iter().flat_map(|earlier| earlier.edits));
         if !edits.is_empty() {
-            publications.insert(name.to_owned(), Publication { stamp_id: stamp.id, edits });
+            publications.insert(name.clone(), Publication { stamp_id: stamp.id, edits });
         }
     }
 
     /// The edits that the publication of the copy with this stamp has set aside.
-    pub(in crate::data) fn get(&self, name: &str, stamp: Option<Stamp>) -> Vec<ReplacedEdit> {
+    pub(in crate::data) fn get(&self, name: &DataName, stamp: Option<Stamp>) -> Vec<ReplacedEdit> {
         let stamp_id = stamp.map(|stamp| stamp.id);
         match self.publications.lock().get(name) {
             Some(publication) if Some(publication.stamp_id) == stamp_id => {

@@ -8,9 +8,10 @@ use std::os::unix::fs::MetadataExt;
 use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::service::Mount;
-use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 use skep_model::volume_copy::{Mismatch, Stamp};
 use skep_os::disk::state_file;
 
@@ -26,7 +27,7 @@ const VERSION: u16 = 1;
 
 /// The stamp and the inode number of each path. Beyond [`NODE_VOLUMES_MAX`], the unclaimed ones are
 /// dropped.
-type Stamps = BTreeMap<String, (StoredStamp, u64)>;
+type Stamps = BTreeMap<DataName, (StoredStamp, u64)>;
 
 impl Volumes {
     /// Fails unless a task may use its bind sources now. Those that its service claims must be the
@@ -35,7 +36,7 @@ impl Volumes {
         &self,
         task: TaskId,
         mounts: &[Mount],
-        claimed: &[String],
+        claimed: &[DataName],
     ) -> Result<(), DataError> {
         for mount in mounts {
             let Some(name) = mount.host_path() else { continue };
@@ -49,24 +50,21 @@ impl Volumes {
     }
 
     /// Fails if a claimed path is gone, because a short-syntax bind would create an empty one.
-    fn check_bind(&self, name: &str, needs_stamp: bool) -> Result<(), DataError> {
-        let may_be_claimed = self.are_claims_unknown() && may_hold_data(name);
+    fn check_bind(&self, name: &DataName, needs_stamp: bool) -> Result<(), DataError> {
+        let may_be_claimed = self.are_claims_unknown() && may_hold_data(name.as_str());
         if self.claim(name).is_none() && !may_be_claimed {
             return Ok(());
         }
         self.check_confirmed(name)?;
         if locate(name)?.1.is_none() {
-            return Err(DataError::WrongData {
-                name: name.to_owned(),
-                mismatch: Mismatch::Missing,
-            });
+            return Err(DataError::WrongData { name: name.clone(), mismatch: Mismatch::Missing });
         }
-        if needs_stamp { self.check_claims(&[name.to_owned()]) } else { Ok(()) }
+        if needs_stamp { self.check_claims(std::slice::from_ref(name)) } else { Ok(()) }
     }
 
     /// Gives a stamp to those of these paths that exist, and stores the generations that their
     /// claims issue. Writes nothing if the stamps are current.
-    pub(crate) fn stamp_binds(&self, names: &[String]) {
+    pub(crate) fn stamp_binds(&self, names: &[DataName]) {
         for name in names {
             let Ok((_, Some(status))) = locate(name) else { continue };
             let found = fs_timeout::access(name, |path| status::inspect(path, false));
@@ -89,7 +87,7 @@ impl Volumes {
 
     /// Stamps the claimed paths, and forgets unclaimed ones that are gone.
     pub(in crate::data) fn refresh_bind_stamps(&self) {
-        let claimed = Vec::from_iter(self.current_claims().into_keys().filter(|it| is_bind(it)));
+        let claimed = Vec::from_iter(self.current_claims().into_keys().filter(DataName::is_bind));
         self.stamp_binds(&claimed);
         self.record_standby_baselines(&claimed);
         let known = self.index.binds();
@@ -107,14 +105,13 @@ impl Volumes {
     /// Stores a stamp with the path's inode number, or drops the stamp.
     pub(in crate::data) fn set_bind_stamp(
         &self,
-        name: &str,
+        name: &DataName,
         new: Option<(Stamp, u64)>,
     ) -> Result<(), DataError> {
         self.edit_bind_stamps(&|stamps| {
             stamps.remove(name);
             if let Some((stamp, inode)) = new {
-                stamps
-                    .insert(name.to_owned(), (StoredStamp { stamp, node: self.node_id() }, inode));
+                stamps.insert(name.clone(), (StoredStamp { stamp, node: self.node_id() }, inode));
             }
         })
     }
@@ -143,7 +140,7 @@ impl Volumes {
             state_file::write(&path, Kind::BIND_STAMPS, VERSION, &stamps)
                 .map_err(|err| failed(&path, err))?;
         }
-        let describe = |(name, (stored, inode)): (String, (StoredStamp, u64))| NodeVolume {
+        let describe = |(name, (stored, inode)): (DataName, (StoredStamp, u64))| NodeVolume {
             name,
             local: true,
             stamp: stored.on(self.node_id()),
@@ -167,7 +164,7 @@ mod tests {
         let bytes = wire::encode(
             Kind::BIND_STAMPS,
             VERSION,
-            &Stamps::from([("/a".to_owned(), (stamp, 7))]),
+            &Stamps::from([("/a".into(), (stamp, 7))]),
             99,
         );
         assert_eq!(bytes.unwrap(), [113, 0, 1, 0, 8, 0, 0, 0, 1, 2, b'/', b'a', 3, 2, 0, 7]);

@@ -11,8 +11,8 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use skep_model::local_data::contains;
-use skep_model::volume::argument;
+use skep_model::data_name::DataName;
+use skep_model::problem::{Problem, argument};
 
 use super::publish::set_aside;
 use super::{Obstacle, local_inode, locate};
@@ -26,7 +26,7 @@ const MARKER: &str = "OUTDATED-COPY";
 
 impl Volumes {
     /// Sets the superseded copies aside. Returns a warning for each one that stays.
-    pub fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<String> {
+    pub fn set_superseded_aside(&self, tasks: &dyn Tasks) -> Vec<Problem> {
         let mut warnings = Vec::new();
         // A directory sorts before the paths inside it, which it takes along.
         for name in self.index.binds().iter().map(|it| &it.name) {
@@ -43,27 +43,35 @@ impl Volumes {
     }
 
     /// The warning about a superseded copy that `error` has left in place, if it needs one.
-    fn explain_outdated(&self, name: &str, error: &DataError) -> Option<String> {
-        let arg = argument(name);
-        let remedy = match locate(name) {
+    fn explain_outdated(&self, name: &DataName, error: &DataError) -> Option<Problem> {
+        let arg = name.argument();
+        let reason = error.problem();
+        let warning = Problem::new(format!(
+            "{name:?} is outdated, because its services now use the copy on another node, and skep \
+             has not renamed it ({reason})"
+        ))
+        .about(name)
+        .about_all(&reason.names)
+        .separated_by(". ");
+        let warning = match locate(name) {
             Ok((path, Some(status))) if status.is_dir() => {
                 if self.is_project_folder(&path) || path.join(MARKER).exists() {
                     return None;
                 }
-                format!("To keep it, mark it with 'touch {arg}/{MARKER}' on this node")
+                warning
+                    .mention("To keep it, mark it with", format!("touch {arg}/{MARKER}"))
+                    .advise(" on this node")
             }
             Err(DataError::NotMounted { point, .. }) => {
-                let point = argument(&point.to_string_lossy());
-                format!("Run 'mount {point}' on this node, and skep renames it")
+                let command = format!("mount {}", argument(&point.to_string_lossy()));
+                warning.mention("Run", command).advise(" on this node, and skep renames it")
             }
-            _ => format!("Rename it with 'mv {arg} {arg}.outdated' on this node"),
+            _ => warning
+                .mention("Rename it with", format!("mv {arg} {arg}.outdated"))
+                .advise(" on this node"),
         };
-        Some(format!(
-            "{name:?} is outdated, because its services now use the copy on another node, and skep \
-             has not renamed it ({}). {remedy}. Back up the live data with 'skep volume export \
-             {arg}' on a manager",
-            error.full_text()
-        ))
+        let export = format!("skep volume export {arg}");
+        Some(warning.mention(". Back up the live data with", export).advise(" on a manager"))
     }
 
     fn is_project_folder(&self, path: &Path) -> bool {
@@ -71,13 +79,13 @@ impl Volumes {
     }
 
     /// The inode number of the live copy, if this node still has the superseded one.
-    pub(in crate::data) fn superseded_by(&self, name: &str) -> Option<u64> {
+    pub(in crate::data) fn superseded_by(&self, name: &DataName) -> Option<u64> {
         let stamp = self.index.stamp(name)?;
         self.claim(name).filter(|it| it.stamp.id == stamp.id)?.superseded_by
     }
 
     /// Renames the path unless it is empty or shared with the new node, and drops its stamp.
-    fn retire(&self, name: &str, tasks: &dyn Tasks) -> Result<(), DataError> {
+    fn retire(&self, name: &DataName, tasks: &dyn Tasks) -> Result<(), DataError> {
         if self.superseded_by(name).is_none() {
             return Ok(());
         }
@@ -91,7 +99,7 @@ impl Volumes {
     /// path has to keep its name.
     pub(in crate::data) fn outdated_path(
         &self,
-        name: &str,
+        name: &DataName,
         tasks: &dyn Tasks,
     ) -> Result<Option<PathBuf>, DataError> {
         let Some(live_inode) = self.superseded_by(name) else { return Ok(None) };
@@ -104,15 +112,17 @@ impl Volumes {
             let mut live = self.current_claims();
             live.retain(|_, it| it.superseded_by.is_none());
             // Only a tool that mounts the folders of projects stays behind with a parent directory.
-            let has_tool = live.keys().any(|other| contains(other, name));
-            let live = live.into_keys().find(|other| contains(name, other));
-            let reason = (self.obstacle(&path)?.map(|it| it.to_string()))
-                .or(live.map(|other| format!("a service claims {other:?} on this node")))
+            let has_tool = live.keys().any(|other| other.contains(name));
+            let live = live.into_keys().find(|other| name.contains(other));
+            let reason = (self.obstacle(&path)?.map(|it| Problem::new(it.to_string())))
+                .or(live.map(|other| {
+                    Problem::new(format!("a service claims {other:?} on this node")).about(other)
+                }))
                 .or(tasks
-                    .mounting(&[name.to_owned()], Mounts::WithReadOnly)?
+                    .mounting(std::slice::from_ref(name), Mounts::WithReadOnly)?
                     .pop()
                     .filter(|_| !has_tool)
-                    .map(|task| format!("task {task} uses it")));
+                    .map(|task| format!("task {task} uses it").into()));
             return reason.map_or(Ok(Some(path)), |it| Err(DataError::Volume(it)));
         }
         Ok(None)

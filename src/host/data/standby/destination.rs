@@ -15,8 +15,9 @@ use skep_archive::metadata::{self, Fidelity};
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::sync::Mutex;
 use skep_base::units::human_size_3;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::NodeRequest;
-use skep_model::volume::{describe, is_bind};
 use skep_os::mount_table;
 use skep_transfer::PassError;
 use skep_transfer::replica::Replica;
@@ -43,7 +44,7 @@ const PROBES_MAX: usize = 512;
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The last probe for each bind source.
-static PROBES: Mutex<BTreeMap<String, Probe>> = Mutex::new(BTreeMap::new());
+static PROBES: Mutex<BTreeMap<DataName, Probe>> = Mutex::new(BTreeMap::new());
 
 #[derive(Debug)]
 struct Probe {
@@ -95,7 +96,7 @@ impl Standbys {
         super::check_writable(&replica.directory)?;
         let own_mount = Disk::find(&replica.directory)?.mount;
         let mut disks = Vec::new();
-        for name in request.data.iter().filter(|it| is_bind(it)) {
+        for name in request.data.iter().filter(|it| it.is_bind()) {
             let path = locate(name)?.0;
             self.volumes.check_replaceable(&path, Obstacle::MountPoint)?;
             let leftover = super::publish::staging_dir(request, name, &path);
@@ -133,7 +134,7 @@ impl Standbys {
 /// Adds the room that a member needs to `total`, and returns its kinds of metadata.
 fn survey(
     replica: &Replica,
-    name: &String,
+    name: &DataName,
     block_bytes: u64,
     total: &mut Room,
 ) -> Result<BTreeSet<Sample>, PassError> {
@@ -182,20 +183,21 @@ impl Disk {
         inspect().context("inspect", directory)
     }
 
-    fn check_writable(&self, name: &str) -> Result<(), PassError> {
+    fn check_writable(&self, name: &DataName) -> Result<(), PassError> {
         let directory = &self.directory;
         let access = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK);
         if access.is_ok() && super::check_writable(directory).is_ok() {
             return Ok(());
         }
-        Err(PassError::Failed(format!(
+        let text = format!(
             "{} cannot be created, because {directory:?} is read-only: make it writable, or mount \
              another disk there",
-            describe(name)
-        )))
+            name.describe()
+        );
+        Err(PassError::Failed(Problem::new(text).about(name)))
     }
 
-    fn check_room(&self, name: &str, needed: Room) -> Result<(), PassError> {
+    fn check_room(&self, name: &DataName, needed: Room) -> Result<(), PassError> {
         let shortage = if needed.bytes > self.free.bytes {
             let [needed, free] = [needed.bytes, self.free.bytes].map(human_size_3);
             format!("needs {needed}, but has only {free} of space")
@@ -204,16 +206,19 @@ impl Disk {
         } else {
             return Ok(());
         };
-        Err(PassError::Failed(format!(
-            "the disk for {} {shortage}: free some, or mount a larger disk there",
-            describe(name)
-        )))
+        Err(PassError::Failed(
+            Problem::new(format!(
+                "the disk for {} {shortage}: free some, or mount a larger disk there",
+                name.describe()
+            ))
+            .about(name),
+        ))
     }
 
     /// Probes the file system with the samples that it has not stored yet.
     fn check_metadata(
         &self,
-        name: &str,
+        name: &DataName,
         step: u64,
         mut samples: BTreeSet<Sample>,
     ) -> Result<(), PassError> {
@@ -240,14 +245,15 @@ impl Disk {
         if probes.len() >= PROBES_MAX {
             probes.clear();
         }
-        probes.insert(name.to_owned(), probe);
+        probes.insert(name.clone(), probe);
         failure.map_or(Ok(()), |(_, cause)| {
-            Err(PassError::Failed(format!(
+            let text = format!(
                 "the file system for {} ({}) does not keep the owners, modes and times of its files \
                  ({cause}): mount a disk with a Linux file system such as ext4 there",
-                describe(name),
+                name.describe(),
                 self.mount.file_system.display()
-            )))
+            );
+            Err(PassError::Failed(Problem::new(text).about(name)))
         })
     }
 }

@@ -2,9 +2,10 @@
 //! promotes or deletes them here.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::standby::DetachedCopy;
+use skep_model::problem::Problem;
 use skep_model::standby::{NodeAction, NodeRequest};
-use skep_model::volume::describe;
 use skep_transfer::PassError;
 use skep_transfer::replica::Replica;
 
@@ -40,15 +41,16 @@ impl Standbys {
     /// [`NodeAction::AcceptDamage`] even if it is damaged.
     pub fn change_detached(
         &self,
-        name: &str,
+        name: &DataName,
         action: NodeAction,
         tasks: &dyn Tasks,
     ) -> Result<(), PassError> {
         let subject = turn_name(&self.replica_dir(name));
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
-        let found = self.detached_replicas().find(|it| it.state.name == name);
-        let missing = || format!("this node has no detached copy of {}", describe(name));
-        let mut replica = found.ok_or_else(|| PassError::Failed(missing()))?;
+        let found = self.detached_replicas().find(|it| it.state.name == *name);
+        let missing = || format!("this node has no detached copy of {}", name.describe());
+        let mut replica =
+            found.ok_or_else(|| PassError::Failed(Problem::new(missing()).about(name)))?;
         if action == NodeAction::AcceptDamage {
             replica.accept_damage()?;
         }
@@ -62,7 +64,7 @@ impl Standbys {
             last_change: 0,
         };
         if action != NodeAction::Discard {
-            self.publish_copy(&request, tasks)?;
+            self.publish_copy(&request, tasks).map_err(|error| error.about_all(&request.data))?;
         }
         self.discard_copy(&request)
     }

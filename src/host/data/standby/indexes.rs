@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
 use skep_transfer::rounds::Index;
 
 /// Rounds would have compared the files long before this time, so the standby was removed.
@@ -20,7 +21,7 @@ pub(in crate::data) struct SentIndexes {
 #[derive(Debug)]
 pub(super) struct Sent {
     /// The volumes and bind sources of the last round.
-    pub(super) data: Vec<String>,
+    pub(super) data: Vec<DataName>,
     pub(super) index: Index,
     /// When the last comparison of all files began.
     pub(super) compared: Instant,
@@ -37,7 +38,7 @@ impl SentIndexes {
     }
 
     /// Frees the indexes of data that has no standby, or is no longer claimed on this node.
-    pub(in crate::data) fn retain(&self, has_standby: &dyn Fn(&String) -> bool) {
+    pub(in crate::data) fn retain(&self, has_standby: &dyn Fn(&DataName) -> bool) {
         self.by_standby_id.lock().retain(|_, sent| {
             sent.data.iter().any(has_standby) && sent.compared.elapsed() < INDEX_AGE_MAX
         });

@@ -29,9 +29,10 @@ use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_base::time::Span;
 use skep_base::units::bytes_size;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
-use skep_model::volume::{argument, describe, is_bind};
 use skep_transfer::replica::{Member, Members, Memory, Reception, Replica};
 use skep_transfer::rounds::counters::Counters;
 use skep_transfer::rounds::exchange::{self, RoundMessage};
@@ -59,9 +60,9 @@ const COMPARISON_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 pub struct Standbys {
     volumes: Arc<Volumes>,
     /// On the standby, by its name.
-    received: Mutex<BTreeMap<String, Memory>>,
+    received: Mutex<BTreeMap<DataName, Memory>>,
     /// On the standby, by its name: the step of its phase, and the writes since then.
-    wear: Mutex<BTreeMap<String, (u64, Wear)>>,
+    wear: Mutex<BTreeMap<DataName, (u64, Wear)>>,
     /// Changes when a restore begins or ends. A pause does not stop that writer.
     restores: AtomicU64,
     /// The host is shutting down, and the writers of all data with a standby have stopped.
@@ -88,7 +89,7 @@ impl Standbys {
         tasks: &dyn Tasks,
     ) -> Result<(), PassError> {
         use NodeAction::*;
-        request.data.iter().filter(|it| !is_bind(it)).try_for_each(|it| check_name(it))?;
+        request.data.iter().filter(|it| !it.is_bind()).try_for_each(check_name)?;
         let subject = match request.action {
             CheckDisk => return request.data.iter().try_for_each(|it| self.check_disk(it)),
             SendRound(_) | SendSlice(_) | ReceiveRestore | ApplyRestore => {
@@ -177,10 +178,10 @@ impl Standbys {
             spool_dir: &volumes.root,
         };
         let result = exchange::send(source, &mut sent.index, channel, &|| {
-            let replaced = || PassError::Busy("the data was replaced during the round".to_owned());
+            let replaced = || PassError::Busy("the data was replaced during the round".into());
             if !volumes.has_persisted_standby(data) {
                 let reason = "the node with the data has not stored that it has a standby: check its disk space";
-                return Err(PassError::Busy(reason.to_owned()));
+                return Err(PassError::Busy(reason.into()));
             }
             if identify()? == identity { Ok(()) } else { Err(replaced()) }
         });
@@ -203,7 +204,7 @@ impl Standbys {
         self.check_sources(&request.data, Reason::Interval)?;
         let tree = self.live_tree(&request.data, None)?;
         let sent = self.volumes.sent_indexes.take(request.id);
-        let mut sent = sent.ok_or_else(|| PassError::Busy("no round has run yet".to_owned()))?;
+        let mut sent = sent.ok_or_else(|| PassError::Busy("no round has run yet".into()))?;
         let result = comparison::send(&tree, &mut sent.index, deadline, channel);
         let needs_slices = sent.index.is_comparing();
         self.volumes.sent_indexes.insert(request.id, sent);
@@ -222,7 +223,7 @@ impl Standbys {
     /// Frees the indexes of data that no longer has a standby.
     fn drop_unused_indexes(&self) {
         let has_standby =
-            |name: &String| self.volumes.claim(name).is_some_and(|claim| claim.has_standby);
+            |name: &DataName| self.volumes.claim(name).is_some_and(|claim| claim.has_standby);
         self.volumes.sent_indexes.retain(&has_standby);
     }
 
@@ -232,7 +233,7 @@ impl Standbys {
     }
 
     /// The data that services use on this node, and that has a standby.
-    pub fn data_with_standby(&self) -> Vec<String> {
+    pub fn data_with_standby(&self) -> Vec<DataName> {
         let mut claims = self.volumes.current_claims();
         claims.retain(|_, it| it.has_standby && it.superseded_by.is_none());
         claims.into_keys().collect()
@@ -243,14 +244,14 @@ impl Standbys {
         self.has_stopped_writers.store(true, Ordering::SeqCst);
     }
 
-    fn require_comparison(&self, name: &str) {
+    fn require_comparison(&self, name: &DataName) {
         if let Some(memory) = self.received.lock().get_mut(name) {
             memory.require_comparison();
         }
     }
 
     /// The disk space of a member that may not have had its first round.
-    fn size_if_new(&self, name: &str) -> Option<u64> {
+    fn size_if_new(&self, name: &DataName) -> Option<u64> {
         if self.volumes.claim(name).is_some_and(|it| it.has_standby) {
             return None;
         }
@@ -258,7 +259,7 @@ impl Standbys {
     }
 
     /// Fails unless the members that join a copy fit on the disk. `sizes` may also have others.
-    fn check_space(&self, replica: &Replica, sizes: &[(&String, u64)]) -> Result<(), PassError> {
+    fn check_space(&self, replica: &Replica, sizes: &[(&DataName, u64)]) -> Result<(), PassError> {
         let mut needed = 0_u64;
         for (name, size) in sizes.iter().filter(|it| !replica.state.members.contains_key(it.0)) {
             let copied = std::fs::File::open(replica.member_dir(name))
@@ -268,15 +269,20 @@ impl Standbys {
                 needed.saturating_add(size.saturating_sub(copied.unwrap_or_default().disk_bytes));
             let space = self.standby_space()?;
             if needed > space {
-                return Err(PassError::Failed(format!(
-                    "adding {} needs {}, but the standby has only {} of space: free some, or run \
-                     'skep volume standby add --exclude {} {}'",
-                    describe(name),
+                let cause = format!(
+                    "adding {} needs {}, but the standby has only {} of space",
+                    name.describe(),
                     bytes_size(needed),
-                    bytes_size(space),
-                    argument(name),
-                    argument(&replica.state.name)
-                )));
+                    bytes_size(space)
+                );
+                let command = format!(
+                    "skep volume standby add --exclude {} {}",
+                    name.argument(),
+                    replica.state.name.argument()
+                );
+                return Err(PassError::Failed(
+                    Problem::new(cause).about(name).mention("free some, or run", command),
+                ));
             }
         }
         Ok(())
@@ -303,13 +309,15 @@ impl Standbys {
         entries.filter_map(|it| Replica::open(it.ok()?.path()).ok())
     }
 
-    fn check_disk(&self, name: &str) -> Result<(), PassError> {
+    fn check_disk(&self, name: &DataName) -> Result<(), PassError> {
         if self.volumes.has_lost(name) {
             // The error for a disk that is not mounted has the remedy.
-            if is_bind(name) {
+            if name.is_bind() {
                 locate(name)?;
             }
-            return Err(PassError::Failed(format!("{} is missing", describe(name))));
+            return Err(PassError::Failed(
+                Problem::new(format!("{} is missing", name.describe())).about(name),
+            ));
         }
         check_writable(&self.volumes.location(name))
     }
@@ -332,9 +340,10 @@ impl Standbys {
         let mut replica = Replica::open(self.replica_dir(&request.name))?;
         if replica.state.promotion.is_some() && replica.state.id == request.id {
             return Err(PassError::Failed(
-                "this standby was already promoted, so its node may have the newest data: choose \
-                 that with 'skep volume release --to'"
-                    .to_owned(),
+                Problem::new(
+                    "this standby was already promoted, so its node may have the newest data",
+                )
+                .run("choose that with", "skep volume release --to"),
             ));
         }
         (replica.state.name, replica.state.node) = (request.name.clone(), self.volumes.node_id());
@@ -386,14 +395,14 @@ impl Standbys {
         result.map(|()| replica)
     }
 
-    fn replica_dir(&self, name: &str) -> PathBuf {
+    fn replica_dir(&self, name: &DataName) -> PathBuf {
         self.volumes.root.join(STANDBY_DIR).join(Tree::key(name))
     }
 
     /// `substitute` takes the place of a missing bind source, or of a volume's deleted files.
-    fn live_tree(&self, data: &[String], substitute: Option<&Path>) -> Result<Tree, DataError> {
+    fn live_tree(&self, data: &[DataName], substitute: Option<&Path>) -> Result<Tree, DataError> {
         data.iter().try_fold(Tree::default(), |tree, name| {
-            let path = if is_bind(name) {
+            let path = if name.is_bind() {
                 let (path, status) = locate(name)?;
                 substitute.filter(|_| status.is_none()).map_or(path, Path::to_owned)
             } else if let Some(path) = substitute.filter(|_| self.volumes.lacks_only_files(name)) {
@@ -405,10 +414,10 @@ impl Standbys {
         })
     }
 
-    fn member(&self, name: &str) -> Member {
+    fn member(&self, name: &DataName) -> Member {
         // A leader that issues no stamps for bind sources must not learn of one.
         let is_known =
-            !is_bind(name) || self.volumes.claim(name).is_some_and(|it| it.stamp.id != 0);
+            !name.is_bind() || self.volumes.claim(name).is_some_and(|it| it.stamp.id != 0);
         let stamp = self.volumes.index.stamp(name).filter(|_| is_known).unwrap_or_default();
         let (labels, created_us) =
             self.volumes.get(name).map(|it| (it.labels, it.created.0)).unwrap_or_default();
@@ -446,7 +455,9 @@ fn check_writable(path: &Path) -> Result<(), PassError> {
         options.any(|it| matches!(it, "emergency_ro" | "shutdown"))
     });
     if is_stopped || access(path, Access::WRITE_OK) == Err(rustix::io::Errno::ROFS) {
-        return Err(PassError::Failed(format!("the file system of {path:?} is read-only")));
+        return Err(PassError::Failed(
+            Problem::new(format!("the file system of {path:?} is read-only")).about(path.display()),
+        ));
     }
     Ok(())
 }

@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::{NodeAction, NodeRequest};
-use skep_model::volume::{describe, is_bind};
 use skep_model::volume_copy::Stamp;
 use skep_transfer::replica::Replica;
 use skep_transfer::rounds::{self, Applier, Tree, links};
@@ -36,21 +37,26 @@ impl Standbys {
         if request.action == NodeAction::CheckCopy
             && replica.state.summary.source_clock < request.last_change
         {
-            let reason = "the copy was older than its last round, as after a disk image was restored: \
-                          see its age in 'skep volume standby ls'";
-            return Err(PassError::Failed(reason.to_owned()));
+            let cause =
+                "the copy was older than its last round, as after a disk image was restored";
+            return Err(PassError::Failed(
+                Problem::new(cause).run("see its age in", "skep volume standby ls"),
+            ));
         }
         super::check_writable(&replica.directory)?;
         // A mount of a parent directory keeps working when the files are replaced.
         check_unused(&tasks.mounting(&request.data, Mounts::Writable)?)?;
         for name in &request.data {
             if replica.state.id != request.id || !replica.state.members.contains_key(name) {
-                return Err(PassError::Failed(format!(
-                    "this standby has no complete copy of {}",
-                    describe(name)
-                )));
+                return Err(PassError::Failed(
+                    Problem::new(format!(
+                        "this standby has no complete copy of {}",
+                        name.describe()
+                    ))
+                    .about(name),
+                ));
             }
-            if is_bind(name) {
+            if name.is_bind() {
                 self.volumes.check_replaceable(&locate(name)?.0, Obstacle::MountPoint)?;
             }
         }
@@ -80,7 +86,7 @@ impl Standbys {
         &self,
         request: &NodeRequest,
         mut replica: Replica,
-        staging: &BTreeMap<String, PathBuf>,
+        staging: &BTreeMap<DataName, PathBuf>,
     ) -> Result<(), PassError> {
         let volumes = &self.volumes;
         if replica.state.promotion != Some(request.step) {
@@ -96,7 +102,7 @@ impl Standbys {
             }
             links::join(&tree)?;
             tree.sync()?;
-            if is_bind(name) {
+            if name.is_bind() {
                 let files = staging.get(name).unwrap_or(&staged).join(DATA_DIR);
                 volumes.publish_moved_bind(name, &files, Stamp::of_move(request.step, name))?;
                 remove_tree(&volumes.move_to_trash(&staged)?)?;
@@ -124,8 +130,9 @@ impl Standbys {
 
 /// Where a standby stages the bind source `name`, whose resolved path is `path`. Two standbys on one
 /// node can have the same bind source, so each has its own directory.
-pub(super) fn staging_dir(request: &NodeRequest, name: &str, path: &Path) -> PathBuf {
-    path.with_file_name(staging_name("standby", &format!("{}:{name}", request.name)))
+pub(super) fn staging_dir(request: &NodeRequest, name: &DataName, path: &Path) -> PathBuf {
+    let qualified = DataName::new(format!("{}:{name}", request.name));
+    path.with_file_name(staging_name("standby", &qualified))
 }
 
 /// Copies the unpublished bind sources that belong on another mount to a hidden directory beside
@@ -133,9 +140,9 @@ pub(super) fn staging_dir(request: &NodeRequest, name: &str, path: &Path) -> Pat
 fn stage_binds(
     replica: &Replica,
     request: &NodeRequest,
-    staging: &mut BTreeMap<String, PathBuf>,
+    staging: &mut BTreeMap<DataName, PathBuf>,
 ) -> Result<(), PassError> {
-    for name in request.data.iter().filter(|it| is_bind(it)) {
+    for name in request.data.iter().filter(|it| it.is_bind()) {
         let member = replica.member_dir(name);
         if !member.join(DATA_DIR).try_exists().context("inspect", &member)? {
             continue;
@@ -164,8 +171,13 @@ fn stage_binds(
 
 impl Standbys {
     /// Makes a directory with `_data` the volume `name`. The caller holds the lock.
-    pub(super) fn install(&self, staged: &Path, name: &str, stamp: Stamp) -> Result<(), DataError> {
-        let volume_dir = self.volumes.root.join(name);
+    pub(super) fn install(
+        &self,
+        staged: &Path,
+        name: &DataName,
+        stamp: Stamp,
+    ) -> Result<(), DataError> {
+        let volume_dir = self.volumes.volume_dir(name);
         self.volumes.write_stamp(staged, stamp)?;
         fs::set_permissions(staged, fs::Permissions::from_mode(0o701))
             .and_then(|()| fs::rename(staged, &volume_dir))
@@ -176,12 +188,12 @@ impl Standbys {
     }
 
     /// Renames an existing volume. Without its labels, no project removes or adopts it.
-    fn set_aside(&self, name: &str) -> Result<(), DataError> {
-        let volume_dir = self.volumes.root.join(name);
+    fn set_aside(&self, name: &DataName) -> Result<(), DataError> {
+        let volume_dir = self.volumes.volume_dir(name);
         if volume_dir.symlink_metadata().is_err() {
             return Ok(());
         }
-        let aside = unused_name(&volume_dir);
+        let aside = DataName::new(unused_name(&volume_dir));
         log::warn!("keeping the previous volume {name} of this node as {aside}");
         VolumeMetadata::default().write(&volume_dir)?;
         self.install(&volume_dir, &aside, new_stamp())
@@ -190,8 +202,9 @@ impl Standbys {
 
 pub(super) fn check_unused(writers: &[TaskId]) -> Result<(), PassError> {
     writers.first().map_or(Ok(()), |task| {
-        Err(PassError::Failed(format!(
-            "task {task} can write to the files that would be replaced: stop its service"
-        )))
+        Err(PassError::Failed(
+            format!("task {task} can write to the files that would be replaced: stop its service")
+                .into(),
+        ))
     })
 }

@@ -5,13 +5,14 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use skep_base::time::Wall;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::restore_point::{Point, Reason};
 use skep_model::standby::NodeRequest;
-use skep_model::volume::{describe, is_bind};
 use skep_os::clock;
 use skep_transfer::replica::Replica;
 use skep_transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
@@ -42,7 +43,7 @@ impl Standbys {
         request.data.iter().try_for_each(|it| super::check_writable(&volumes.location(it)))?;
         // A deposed leader must not replace the changes of a restore that has begun.
         if self.last_restore(request).is_some_and(|(_, step)| step > request.step) {
-            return Err(PassError::Failed("a later restore has begun".to_owned()));
+            return Err(PassError::Failed("a later restore has begun".into()));
         }
         remove_tree(&directory)?;
         create_dir(&directory, 0o700)?;
@@ -85,7 +86,7 @@ impl Standbys {
         let [applying, linking, done] = ["applying", "linking", "done"]
             .map(|it| directory.join(format!("{it}-{}", request.step)));
         // The files may be a mixture, so the leader must not give up.
-        let retry = |error: PassError| PassError::Busy(error.to_string());
+        let retry = |error: PassError| PassError::Busy(error.problem());
         let exists = |path: &PathBuf| {
             path.try_exists().context("inspect", path).map_err(|it| retry(it.into()))
         };
@@ -94,7 +95,7 @@ impl Standbys {
         let staged = directory.join(format!("staged-{}", earlier.unwrap_or(0)));
         if !has_begun && !is_intact(&staged)? {
             return Err(PassError::Failed(
-                "the changes of the restore are missing or damaged: restore again".to_owned(),
+                "the changes of the restore are missing or damaged: restore again".into(),
             ));
         }
         let rename = |from: &PathBuf, to: &PathBuf| {
@@ -128,7 +129,7 @@ impl Standbys {
     }
 
     /// Fails unless a round may read this data. A restore can bring a volume's deleted files back.
-    pub(super) fn check_sources(&self, data: &[String], reason: Reason) -> Result<(), PassError> {
+    pub(super) fn check_sources(&self, data: &[DataName], reason: Reason) -> Result<(), PassError> {
         if reason != Reason::Restore {
             return self.volumes.check_claims(data).map_err(|error| match error {
                 DataError::WrongData { name, mismatch } => {
@@ -138,10 +139,12 @@ impl Standbys {
             });
         }
         data.iter().filter(|it| !self.volumes.lacks_only_files(it)).try_for_each(|name| {
-            if !is_bind(name) && self.volumes.has_lost(name) {
-                return Err(PassError::Failed(format!(
-                    "volume {name:?} is gone: use its standby with 'skep volume promote {name}'"
-                )));
+            if !name.is_bind() && self.volumes.has_lost(name) {
+                return Err(PassError::Failed(
+                    Problem::new(format!("volume {name:?} is gone"))
+                        .about(name)
+                        .run("use its standby with", format!("skep volume promote {name}")),
+                ));
             }
             Ok(self.volumes.check_claims(std::slice::from_ref(name))?)
         })
@@ -156,34 +159,39 @@ impl Standbys {
     }
 
     /// The restore points that this node has of a volume or bind source, oldest first.
-    pub fn restore_points(&self, name: &str) -> Vec<Point> {
+    pub fn restore_points(&self, name: &DataName) -> Vec<Point> {
         let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
         points.retain(|point| point.data.iter().any(|member| member == name));
         points
     }
 
     /// When the holder of `name` shut down, if this node's copy has all its writes up to then.
-    pub fn holder_shutdown(&self, name: &str) -> Option<Wall> {
+    pub fn holder_shutdown(&self, name: &DataName) -> Option<Wall> {
         self.find_replica(name)?.holder_shutdown()
     }
 
     /// Creates the volume `new` from a restore point of `name`. Needs no manager.
     pub fn restore_into(
         &self,
-        name: &str,
+        name: &DataName,
         number: u64,
-        new: &str,
+        new: &DataName,
         allows_damage: bool,
     ) -> Result<(), PassError> {
         check_name(new)?;
-        let check_new = || match self.volumes.root.join(new).symlink_metadata() {
-            Ok(_) => Err(PassError::Failed(format!("volume {new} exists: choose another name"))),
+        let check_new = || match self.volumes.volume_dir(new).symlink_metadata() {
+            Ok(_) => Err(PassError::Failed(
+                Problem::new(format!("volume {new} exists: choose another name")).about(new),
+            )),
             Err(_) => Ok(()),
         };
         check_new()?;
         let found = self.find_replica(name).map(|it| it.directory);
         let directory = found.ok_or_else(|| {
-            PassError::Failed(format!("this node has no standby copy of {}", describe(name)))
+            PassError::Failed(
+                Problem::new(format!("this node has no standby copy of {}", name.describe()))
+                    .about(name),
+            )
         })?;
         let subject = turn_name(&directory);
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
@@ -192,7 +200,7 @@ impl Standbys {
                 log::warn!("the user accepts that {error}");
                 Replica::open(directory)?
             }
-            result => result?,
+            result => result.map_err(|error| error.about_all([name]))?,
         };
         let staged = self.volumes.trash_path();
         let restore = || {
@@ -200,12 +208,15 @@ impl Standbys {
             create_dir(&staged, 0o700)?;
             if replica.member_dir(name).join(DATA_DIR).is_file() {
                 create_dir(&data, 0o755)?;
-                data.push(name.rsplit('/').next().unwrap_or(name));
+                data.extend(name.bind_path().and_then(Path::file_name));
             }
             let (tree, disk) =
                 (Tree::default().with(name, data), File::open(&staged).context("open", &staged)?);
             let space = || Space::unsized_copy(&disk, reserve());
-            rounds::copy(&replica.tree(&[name.to_owned()]), &mut Applier::new(&tree, space()))?;
+            rounds::copy(
+                &replica.tree(std::slice::from_ref(name)),
+                &mut Applier::new(&tree, space()),
+            )?;
             let later = replica.state.points.iter().filter(|it| it.number >= number);
             Space::check(&disk, None, later.map(|it| it.bytes).sum(), 0)?;
             replica.rewind(point, &mut Applier::for_replay(&tree))?;
@@ -216,13 +227,13 @@ impl Standbys {
             check_new()?;
             Ok(self.install(&staged, new, new_stamp())?)
         };
-        let result = restore();
+        let result = restore().map_err(|error: PassError| error.about_all([name]));
         log_err_chain!(warn, remove_tree(&staged), "cannot remove an unfinished restore");
         result
     }
 
     /// The newest copy that has the name in its history.
-    fn find_replica(&self, name: &str) -> Option<Replica> {
+    fn find_replica(&self, name: &DataName) -> Option<Replica> {
         let has_name = |replica: &Replica| {
             replica.state.points.iter().flat_map(|point| &point.data).any(|member| member == name)
         };
@@ -237,7 +248,7 @@ impl Standbys {
             Some((stage, step))
                 if step > request.step && matches!(&*stage, "applying" | "linking") =>
             {
-                Err(PassError::Busy("a restore is changing the files".to_owned()))
+                Err(PassError::Busy("a restore is changing the files".into()))
             }
             _ => Ok(()),
         }
@@ -261,12 +272,12 @@ impl Standbys {
 /// members that then exist.
 fn create_missing(
     volumes: &Volumes,
-    data: &[String],
+    data: &[DataName],
     changes: Option<&PathBuf>,
-) -> Result<Vec<String>, PassError> {
+) -> Result<Vec<DataName>, PassError> {
     let mut existing = Vec::new();
     for name in data {
-        let (path, is_missing) = match is_bind(name) {
+        let (path, is_missing) = match name.is_bind() {
             true => locate(name).map(|(path, status)| (path, status.is_none()))?,
             false => (volumes.data_dir(name), volumes.lacks_only_files(name)),
         };
@@ -283,7 +294,7 @@ fn create_missing(
                 continue;
             }
             create_user_dir(&path)?;
-            if !is_bind(name) {
+            if !name.is_bind() {
                 let _guard = volumes.lock.lock();
                 volumes.reindex(name);
             }
@@ -304,7 +315,7 @@ mod tests {
         let root = std::env::temp_dir().join(format!("skep-late-restore-{}", std::process::id()));
         let standbys = Standbys::new(Volumes::for_test(root.clone()).into());
         let request = |step| {
-            let (name, action) = ("data".to_owned(), NodeAction::ApplyRestore);
+            let (name, action) = ("data".into(), NodeAction::ApplyRestore);
             NodeRequest { id: 1, step, name, data: Vec::new(), action, last_change: 0 }
         };
         let directory = standbys.restore_dir(&request(0));

@@ -12,8 +12,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::standby::NodeRequest;
-use skep_model::volume::{describe, is_bind};
 use skep_transfer::replica::{Replica, State};
 use skep_transfer::rounds::{self, Applier, Index, Tree};
 use skep_transfer::{Channel, PassError, Space};
@@ -44,8 +45,7 @@ impl Standbys {
             return Ok(());
         }
         let state = replica.received_history(request.id)?;
-        let state =
-            state.ok_or_else(|| PassError::Failed("the history has not arrived".to_owned()))?;
+        let state = state.ok_or_else(|| PassError::Failed("the history has not arrived".into()))?;
         self.await_release(&request.data, written)?;
         let last_round = state.summary.source_clock.saturating_add(Index::new()?.write_time);
         let mut moves = Vec::new();
@@ -78,8 +78,12 @@ impl Standbys {
     }
 
     /// `None` if the files have to stay where they are.
-    fn movable_path(&self, name: &str, tasks: &dyn Tasks) -> Result<Option<PathBuf>, DataError> {
-        if is_bind(name) {
+    fn movable_path(
+        &self,
+        name: &DataName,
+        tasks: &dyn Tasks,
+    ) -> Result<Option<PathBuf>, DataError> {
+        if name.is_bind() {
             return Ok(self.volumes.outdated_path(name, tasks).unwrap_or_default());
         }
         let is_movable =
@@ -97,7 +101,7 @@ impl Standbys {
         self.volumes.persist_claims();
         let replica = Replica::open(self.replica_dir(&request.name))?;
         if !replica.has_history_for(request.id) {
-            return Err(PassError::Failed("the history no longer exists".to_owned()));
+            return Err(PassError::Failed("the history no longer exists".into()));
         }
         replica.send_history(
             request.data.iter().map(|it| (it.clone(), self.member(it))).collect(),
@@ -131,10 +135,10 @@ impl Standbys {
     }
 
     /// Waits for the claims that follow the switchover. Fails if services may use the data here.
-    fn await_release(&self, data: &[String], written: u64) -> Result<(), PassError> {
+    fn await_release(&self, data: &[DataName], written: u64) -> Result<(), PassError> {
         let is_claimed =
-            |name: &String| self.volumes.claim(name).is_some_and(|it| it.superseded_by.is_none());
-        let is_pending = |(name, bit): (&String, u32)| {
+            |name: &DataName| self.volumes.claim(name).is_some_and(|it| it.superseded_by.is_none());
+        let is_pending = |(name, bit): (&DataName, u32)| {
             let needs_mark = written & (1 << bit) != 0 && self.volumes.index.stamp(name).is_some();
             is_claimed(name) || (needs_mark && self.volumes.superseded_by(name).is_none())
         };
@@ -143,29 +147,31 @@ impl Standbys {
             std::thread::sleep(CLAIM_POLL_INTERVAL);
         }
         if !self.volumes.are_claims_confirmed() {
-            return Err(PassError::Busy("the leader has not sent the claims yet".to_owned()));
+            return Err(PassError::Busy("the leader has not sent the claims yet".into()));
         }
         data.iter().find(|it| is_claimed(it)).map_or(Ok(()), |name| {
-            Err(PassError::Failed(format!("a service claims {} here", describe(name))))
+            Err(PassError::Failed(
+                Problem::new(format!("a service claims {} here", name.describe())).about(name),
+            ))
         })
     }
 
-    fn old_tree(&self, name: &String) -> Result<Tree, PassError> {
-        if is_bind(name) {
+    fn old_tree(&self, name: &DataName) -> Result<Tree, PassError> {
+        if name.is_bind() {
             // After a reboot, the disk may be mounted later.
-            locate(name).map_err(|error| PassError::Busy(error.full_text()))?;
+            locate(name).map_err(|error| PassError::Busy(error.problem()))?;
         }
         Ok(self.live_tree(std::slice::from_ref(name), None)?)
     }
 
     /// Renames the files into the copy, or out of sight if the copy already has them.
-    fn take_files(&self, name: &str, source: &Path, target: &Path) -> Result<(), DataError> {
+    fn take_files(&self, name: &DataName, source: &Path, target: &Path) -> Result<(), DataError> {
         let take = || {
             let hidden = hidden_path(name, source);
             remove_tree(&hidden)?;
             rename(source, if target.exists() { &hidden } else { target })
         };
-        if is_bind(name) {
+        if name.is_bind() {
             return self.volumes.with_bind_locked(name, take);
         }
         let _guard = self.volumes.lock.lock();
@@ -173,26 +179,26 @@ impl Standbys {
     }
 
     /// Deletes what [`Self::take_files`] has left of a member, also before a crash.
-    fn remove_remains(&self, name: &str) -> Result<(), DataError> {
-        if is_bind(name) {
+    fn remove_remains(&self, name: &DataName) -> Result<(), DataError> {
+        if name.is_bind() {
             let (path, None) = locate(name)? else { return Ok(()) };
             remove_tree(&hidden_path(name, &path))?;
             return self.volumes.set_bind_stamp(name, None);
         }
         let guard = self.volumes.lock.lock();
-        if self.volumes.get(name).is_some() || !self.volumes.root.join(name).exists() {
+        if self.volumes.get(name).is_some() || !self.volumes.volume_dir(name).exists() {
             return Ok(());
         }
         remove_tree(&self.volumes.detach(name, guard)?)
     }
 }
 
-fn hidden_path(name: &str, source: &Path) -> PathBuf {
+fn hidden_path(name: &DataName, source: &Path) -> PathBuf {
     source.with_file_name(staging_name("reused", name))
 }
 
 /// Two mounts of one file system have the same device number, but allow no rename.
-fn can_rename(name: &str, source: &Path, target: &Path) -> bool {
+fn can_rename(name: &DataName, source: &Path, target: &Path) -> bool {
     let probes = [source, target].map(|it| hidden_path(name, it));
     let is_renamed =
         create_staging(&probes[1]).is_ok() && fs::rename(&probes[1], &probes[0]).is_ok();
@@ -202,7 +208,7 @@ fn can_rename(name: &str, source: &Path, target: &Path) -> bool {
 
 /// Fails if a file has changed since this time, in microseconds. Returns whether a file has several
 /// names.
-fn check_unchanged(tree: &Tree, name: &str, since: u64) -> Result<bool, PassError> {
+fn check_unchanged(tree: &Tree, name: &DataName, since: u64) -> Result<bool, PassError> {
     let mut has_links = false;
     tree.visit(Tree::key(name).as_bytes(), &mut |path, _, stat| {
         has_links |= !stat.is_dir() && stat.nlink() > 1;
@@ -210,17 +216,16 @@ fn check_unchanged(tree: &Tree, name: &str, since: u64) -> Result<bool, PassErro
             stat.ctime().saturating_mul(1_000_000).saturating_add(stat.ctime_nsec() / 1_000);
         // A time in the future is from before a step of the clock.
         if (since..=to_wall(SystemTime::now()).0).contains(&changed.cast_unsigned()) {
-            return Err(PassError::Failed(format!(
-                "{:?} has changed since the services stopped",
-                tree.display(path)
-            )));
+            return Err(PassError::Failed(
+                format!("{:?} has changed since the services stopped", tree.display(path)).into(),
+            ));
         }
         Ok(())
     })?;
     Ok(has_links)
 }
 
-fn copy_member(tree: &Tree, name: &str, target: &Path) -> Result<(), PassError> {
+fn copy_member(tree: &Tree, name: &DataName, target: &Path) -> Result<(), PassError> {
     let (unfinished, parent) =
         (target.with_file_name("unfinished"), target.parent().unwrap_or(target));
     remove_tree(&unfinished)?;

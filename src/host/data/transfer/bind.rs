@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 
+use skep_model::data_name::DataName;
 use skep_model::volume_copy::Stamp;
 use skep_transfer::PassError;
 
@@ -20,7 +21,7 @@ use crate::data::status;
 use crate::data::volume::DATA_DIR;
 
 /// The directory with the staging copy and the scratch space.
-pub(super) fn staging(name: &str) -> Result<PathBuf, DataError> {
+pub(super) fn staging(name: &DataName) -> Result<PathBuf, DataError> {
     Ok(locate(name)?.0.with_file_name(staging_name("move", name)))
 }
 
@@ -28,13 +29,13 @@ impl Session<'_> {
     pub(super) fn publish_bind(&self) -> Result<(), PassError> {
         let (volumes, stamp) = (self.volumes, Stamp::of_move(self.id, self.name));
         // After a reboot, the disk may be mounted later.
-        let staging = staging(self.name).map_err(|err| PassError::Busy(err.full_text()))?;
+        let staging = staging(self.name).map_err(|err| PassError::Busy(err.problem()))?;
         let data = staging.join(DATA_DIR);
         if data.try_exists().context("inspect", &data)? {
             self.check_name_is_free()?;
             self.remember(Memory::Published(volumes.publish_moved_bind(self.name, &data, stamp)?));
         } else if volumes.index.stamp(self.name).is_none_or(|it| it.id != stamp.id) {
-            return Err(refusal(&format!("the verified copy in {staging:?} was deleted")));
+            return Err(refusal(format!("the verified copy in {staging:?} was deleted")));
         }
         let removed = discard_staging(
             volumes,

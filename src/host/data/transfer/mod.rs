@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::ClusterId;
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
 use skep_model::volume_copy::Stamp;
 use skep_transfer::{Channel, PassError, Request};
 
@@ -73,7 +73,7 @@ impl Moves {
         channel: &mut Channel<'_>,
         tasks: &dyn Tasks,
     ) -> Result<(), PassError> {
-        if !is_bind(&request.volume) {
+        if !request.volume.is_bind() {
             check_name(&request.volume)?;
         }
         let _turn = self.volumes.transfers.take_turn(cluster, request, socket)?;
@@ -89,7 +89,7 @@ impl Moves {
 
     /// Returns the stamp ID of each copy that a move has published on this node or may still
     /// publish, by the name of its volume or bind source.
-    pub fn moved_copies(&self) -> BTreeMap<String, u64> {
+    pub fn moved_copies(&self) -> BTreeMap<DataName, u64> {
         let states = self.volumes.transfers.lock().states.clone();
         let mut copies = BTreeMap::new();
         for (name, state) in states {
@@ -108,11 +108,11 @@ impl Moves {
     ///
     /// # Errors
     /// If the copy cannot be deleted.
-    pub fn remove_staging_copy(&self, name: &str) -> Result<(), DataError> {
+    pub fn remove_staging_copy(&self, name: &DataName) -> Result<(), DataError> {
         let transfers = &self.volumes.transfers;
         let table = transfers.lock();
         let Some(state) = table.states.get(name) else { return Ok(()) };
-        if table.requests.contains_key(name) || !transfers.staging(name).exists() {
+        if table.requests.contains_key(name.as_str()) || !transfers.staging(name).exists() {
             return Ok(());
         }
         let aborted = state.with(Phase::Aborted);

@@ -35,7 +35,7 @@ impl Session<'_> {
     }
 
     pub(super) fn remember(&self, memory: Memory) {
-        self.volumes.transfers.lock().memories.insert(self.name.to_owned(), (self.id, memory));
+        self.volumes.transfers.lock().memories.insert(self.name.clone(), (self.id, memory));
     }
 
     /// With an index, this is the final copy.

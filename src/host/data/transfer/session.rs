@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 
 use skep_base::id::ClusterId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_transfer::{Channel, Operation, PassError};
 
 use super::rounds::Memory;
@@ -20,7 +22,7 @@ pub(super) struct Session<'a> {
     /// The ID of the move, which is unique within `cluster`.
     pub(super) id: u64,
     /// The volume's name, or the path of the bind source.
-    pub(super) name: &'a str,
+    pub(super) name: &'a DataName,
 }
 
 impl Session<'_> {
@@ -75,23 +77,26 @@ impl Session<'_> {
     pub(super) fn open_data(&self) -> Result<File, PassError> {
         self.volumes.open_plain_data(self.name).map_err(|error| match error.kind() {
             io::ErrorKind::CrossesDevices | io::ErrorKind::NotADirectory => refusal(
-                "the volume's directory is a mount point or a symbolic link; use 'skep volume \
-                 export' and 'skep volume import' instead",
+                Problem::new("the volume's directory is a mount point or a symbolic link")
+                    .separated_by("; ")
+                    .mention("use", "skep volume export")
+                    .mention(" and", "skep volume import")
+                    .advise(" instead"),
             ),
-            _ => refusal(&format!("cannot open the volume: {error}")),
+            _ => refusal(format!("cannot open the volume: {error}")),
         })
     }
 
     /// Fails if a container that has not exited uses the data.
     pub(super) fn check_unused(&self) -> Result<(), PassError> {
         match self.tasks.running_with(self.name)? {
-            Some(task) => Err(refusal(&format!("the container of task {task} uses the volume"))),
+            Some(task) => Err(refusal(format!("the container of task {task} uses the volume"))),
             None => Ok(()),
         }
     }
 }
 
 /// An error that fails the move. The leader does not retry the request.
-pub(super) fn refusal(reason: &str) -> PassError {
-    PassError::Failed(reason.to_owned())
+pub(super) fn refusal(reason: impl Into<Problem>) -> PassError {
+    PassError::Failed(reason.into())
 }

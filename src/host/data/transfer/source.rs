@@ -2,7 +2,7 @@
 //!
 //! From the final copy until the move ends, `volume rm` refuses the volume without `--force`.
 
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 use skep_transfer::rounds::Index;
 use skep_transfer::{Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
 
@@ -15,10 +15,10 @@ use crate::data::volume::{VolumeMetadata, fill, has_options};
 
 impl Session<'_> {
     fn open_source(&self) -> Result<(VolumeContent, VolumeMetadata), PassError> {
-        if is_bind(self.name) {
+        if self.name.is_bind() {
             return Ok((self.volumes.open_content(self.name)?, VolumeMetadata::default()));
         }
-        let volume_dir = self.volumes.root.join(self.name);
+        let volume_dir = self.volumes.volume_dir(self.name);
         // Waits for a removal that began before this request. Later ones are refused.
         let guard = self.volumes.lock.lock();
         let volume = self.volumes.get(self.name).ok_or_else(|| refusal("no such volume"))?;
@@ -78,7 +78,7 @@ impl Session<'_> {
             None | Some(Phase::Sending) if is_final => {
                 self.check_unused()?;
                 let token = getrandom::u64()
-                    .map_err(|error| refusal(&format!("cannot generate a token: {error}")))?;
+                    .map_err(|error| refusal(format!("cannot generate a token: {error}")))?;
                 (Phase::Frozen { token, fenced: self.tasks.all()? }, Some(token))
             }
             None | Some(Phase::Sending) => (Phase::Sending, None),
@@ -99,8 +99,12 @@ impl Session<'_> {
             _ if !exists => return Ok(()),
             _ => {
                 return Err(refusal(
-                    "the volume was kept, because it may have changed after it was copied; check \
-                     it, and remove it with 'skep volume rm --node self' on that node",
+                    Problem::new(
+                        "the volume was kept, because it may have changed after it was copied",
+                    )
+                    .separated_by("; ")
+                    .mention("check it, and remove it with", "skep volume rm --node self")
+                    .advise(" on that node"),
                 ));
             }
         };

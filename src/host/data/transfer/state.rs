@@ -2,7 +2,7 @@
 
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +11,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::id::{ClusterId, TaskId};
 use skep_base::sync::Mutex;
-use skep_model::volume::is_bind;
+use skep_model::data_name::{DataKind, DataName};
 use skep_os::disk::state_file;
 use skep_transfer::rounds::Tree;
 use skep_transfer::{PassError, Request};
@@ -98,11 +98,11 @@ pub struct Transfers {
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    pub(super) states: BTreeMap<String, State>,
+    pub(super) states: BTreeMap<DataName, State>,
     /// The work in progress by volume, with its connection if it is a manager's request.
     pub(super) requests: BTreeMap<String, Option<UnixStream>>,
     /// By volume, with the ID of the move.
-    pub(super) memories: BTreeMap<String, (u64, super::rounds::Memory)>,
+    pub(super) memories: BTreeMap<DataName, (u64, super::rounds::Memory)>,
     pub(super) has_expiry_thread: bool,
 }
 
@@ -128,7 +128,7 @@ impl Transfers {
                 .unwrap_or_else(|_| entry.file_name().to_string_lossy().into_owned());
             let path = entry.path().join(STATE_FILE);
             match state_file::read(&path, Kind::VOLUME_TRANSFER, STATE_VERSION) {
-                Ok(state) => table.states.extend(state.map(|state| (name, state))),
+                Ok(state) => table.states.extend(state.map(|state| (DataName::new(name), state))),
                 Err(err) => log_chain!(error, err, "ignoring a volume move"),
             }
         }
@@ -136,24 +136,23 @@ impl Transfers {
     }
 
     /// Whether a move may still remove or replace the volume without reading it again.
-    pub(in crate::data) fn is_moving(&self, volume: &str) -> bool {
+    pub(in crate::data) fn is_moving(&self, volume: &DataName) -> bool {
         let table = self.lock();
         let state = table.states.get(volume).filter(|state| !state.is_abandoned());
         let is_final =
             |it: &State| matches!(it.phase, Phase::Frozen { .. } | Phase::Verified { .. });
-        table.requests.contains_key(volume) || state.is_some_and(is_final)
+        table.requests.contains_key(volume.as_str()) || state.is_some_and(is_final)
     }
 
     /// The bind sources that have had a move, and are or contain this path.
-    pub(in crate::data) fn binds_around(&self, path: &str) -> Vec<String> {
-        self.lock().states.keys().filter(|it| Path::new(path).starts_with(it)).cloned().collect()
+    pub(in crate::data) fn binds_around(&self, path: &DataName) -> Vec<DataName> {
+        self.lock().states.keys().filter(|bind| bind.contains(path)).cloned().collect()
     }
 
-    pub(super) fn directory(&self, volume: &str) -> PathBuf {
-        if is_bind(volume) {
-            self.root.join(format!("_{}", Tree::key(volume)))
-        } else {
-            self.root.join(volume)
+    pub(super) fn directory(&self, volume: &DataName) -> PathBuf {
+        match volume.kind() {
+            DataKind::Bind(_) => self.root.join(format!("_{}", Tree::key(volume))),
+            DataKind::Volume(name) => self.root.join(name),
         }
     }
 
@@ -168,15 +167,15 @@ impl Transfers {
         request: &'a Request,
         socket: &UnixStream,
     ) -> Result<Turn<'a>, PassError> {
-        let volume = request.volume.as_str();
+        let volume = &request.volume;
         let check_id = |table: &Table| match table.states.get(volume) {
             Some(it) if it.cluster == cluster && it.id > request.id && !it.is_abandoned() => {
-                Err(PassError::Failed("a later move of this volume has started".to_owned()))
+                Err(PassError::Failed("a later move of this volume has started".into()))
             }
             _ => Ok(()),
         };
         check_id(&self.lock())?;
-        let turn = self.take_over(volume, socket)?;
+        let turn = self.take_over(volume.as_str(), socket)?;
         let checked = check_id(&self.lock());
         checked.map(|()| turn)
     }
@@ -213,7 +212,7 @@ impl Transfers {
         let waited = self.request_ended.wait_timeout_while(self.lock(), timeout, is_taken);
         let (mut table, wait) = waited.unwrap_or_else(PoisonError::into_inner);
         if wait.timed_out() {
-            return Err(PassError::Busy("an earlier request is still using the disk".to_owned()));
+            return Err(PassError::Busy("an earlier request is still using the disk".into()));
         }
         table.requests.insert(volume.to_owned(), socket);
         Ok(Turn { transfers: self, volume })
@@ -236,7 +235,7 @@ impl Transfers {
     pub(super) fn set(
         &self,
         table: &mut Table,
-        volume: &str,
+        volume: &DataName,
         state: State,
     ) -> Result<(), DataError> {
         let directory = self.directory(volume);
@@ -247,26 +246,26 @@ impl Transfers {
                 sync_dir(parent)?;
             }
         }
-        if is_bind(volume) && !directory.join(PATH_FILE).exists() {
-            state_file::replace_bytes(&directory.join(PATH_FILE), volume.as_bytes())
+        if volume.is_bind() && !directory.join(PATH_FILE).exists() {
+            state_file::replace_bytes(&directory.join(PATH_FILE), volume.as_str().as_bytes())
                 .map_err(|err| failed(&directory, err))?;
         }
         let path = directory.join(STATE_FILE);
         state_file::write(&path, Kind::VOLUME_TRANSFER, STATE_VERSION, &state)
             .map_err(|err| failed(&path, err))?;
-        table.states.insert(volume.to_owned(), state);
+        table.states.insert(volume.clone(), state);
         Ok(())
     }
 
     /// Like [`set`](Self::set), but keeps the state only in memory if the disk is full or fails. A
     /// volume must be able to leave such a disk, and a move to it must be able to end.
-    pub(super) fn force(&self, table: &mut Table, volume: &str, state: State) {
+    pub(super) fn force(&self, table: &mut Table, volume: &DataName, state: State) {
         if let Err(err) = self.set(table, volume, state.clone()) {
             log_chain!(warn, err, "cannot persist the move of volume {volume}");
             // Without a state, a restarted daemon refuses to publish or remove the volume.
             let result = state_file::remove(&self.directory(volume).join(STATE_FILE));
             log_err_chain!(warn, result, "cannot remove the outdated state");
-            table.states.insert(volume.to_owned(), state);
+            table.states.insert(volume.clone(), state);
         }
     }
 }

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
-use skep_model::volume::is_bind;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
 use skep_transfer::{Channel, Message, PassError, Space, WITH_ROUNDS};
 
@@ -52,7 +53,7 @@ impl Session<'_> {
         let transfers = &self.volumes.transfers;
         self.check_name_is_free()?;
         let staging = transfers.staging(self.name);
-        let beside = is_bind(self.name).then(|| bind::staging(self.name)).transpose()?;
+        let beside = self.name.is_bind().then(|| bind::staging(self.name)).transpose()?;
         let data = beside.as_ref().unwrap_or(&staging).join(DATA_DIR);
         let existing = data.ancestors().find(|it| it.is_dir()).unwrap_or(&data);
         let disk = File::open(existing).context("open", existing)?;
@@ -94,21 +95,25 @@ impl Session<'_> {
     /// Fails unless this node has no volume of the name, or an empty and unused one on the disk of
     /// the data root. A bind source may have content, if that can be set aside.
     pub(super) fn check_name_is_free(&self) -> Result<(), PassError> {
-        if is_bind(self.name) {
+        if self.name.is_bind() {
             self.volumes
                 .check_replaceable(&self.volumes.locate_data(self.name)?.0, Obstacle::Home)?;
             return self.check_unused();
         }
-        let volume_dir = self.volumes.root.join(self.name);
+        let volume_dir = self.volumes.volume_dir(self.name);
         let data = volume_dir.join(DATA_DIR);
         if let Some(volume) = self.volumes.get(self.name)
             && (!volume.options.is_empty() || !(data.is_symlink() || is_empty(&data)?))
         {
-            return Err(refusal(&format!(
-                "a volume of that name already exists and is not empty; if you no longer need it, \
-                 run 'skep volume rm --node self {}' on that node",
-                self.name
-            )));
+            return Err(refusal(
+                Problem::new("a volume of that name already exists and is not empty")
+                    .separated_by("; ")
+                    .mention(
+                        "if you no longer need it, run",
+                        format!("skep volume rm --node self {}", self.name),
+                    )
+                    .advise(" on that node"),
+            ));
         }
         if volume_dir.is_symlink() || data.symlink_metadata().is_ok() {
             self.open_data()?;
@@ -118,14 +123,14 @@ impl Session<'_> {
 
     pub(super) fn publish(&self) -> Result<(), PassError> {
         match self.phase() {
-            Some(Phase::Verified { .. }) if is_bind(self.name) => return self.publish_bind(),
+            Some(Phase::Verified { .. }) if self.name.is_bind() => return self.publish_bind(),
             Some(Phase::Verified { .. }) => {}
             Some(Phase::Published) => return Ok(()),
             _ => return Err(refusal("there is no verified copy of the volume")),
         }
         let volumes = self.volumes;
         let (staging, volume_dir) =
-            (volumes.transfers.staging(self.name), volumes.root.join(self.name));
+            (volumes.transfers.staging(self.name), volumes.volume_dir(self.name));
         let guard = volumes.lock.lock();
         self.check_name_is_free()?;
         volumes.write_stamp(&staging, Stamp::of_move(self.id, self.name))?;
@@ -148,11 +153,11 @@ impl Session<'_> {
 pub(super) fn discard_staging(
     volumes: &Volumes,
     mut table: MutexGuard<'_, Table>,
-    name: &str,
+    name: &DataName,
     state: State,
 ) -> Result<(), DataError> {
     volumes.transfers.force(&mut table, name, state);
-    if is_bind(name) {
+    if name.is_bind() {
         drop(table);
         return volumes.transfers.remove_data(name);
     }
@@ -164,7 +169,7 @@ pub(super) fn discard_staging(
 
 impl Transfers {
     /// Completes the state changes that a crash has interrupted.
-    pub(in crate::data) fn recover(self: &Arc<Self>, volume_exists: &dyn Fn(&str) -> bool) {
+    pub(in crate::data) fn recover(self: &Arc<Self>, volume_exists: &dyn Fn(&DataName) -> bool) {
         let mut table = self.lock();
         for (name, state) in table.states.clone() {
             let is_staged = self.staging(&name).exists();
@@ -177,24 +182,24 @@ impl Transfers {
         Self::watch_for_expiry(self);
     }
 
-    pub(super) fn staging(&self, name: &str) -> PathBuf {
+    pub(super) fn staging(&self, name: &DataName) -> PathBuf {
         self.directory(name).join(STAGING_DIR)
     }
 
-    fn data_paths(&self, name: &str) -> [PathBuf; 2] {
+    fn data_paths(&self, name: &DataName) -> [PathBuf; 2] {
         [self.staging(name), self.directory(name).join(SCRATCH_DIR)]
     }
 
     /// Deletes a staging copy. That of a bind source comes first, so that a failure is retried.
-    fn remove_data(&self, name: &str) -> Result<(), DataError> {
-        if is_bind(name) && self.staging(name).exists() {
+    fn remove_data(&self, name: &DataName) -> Result<(), DataError> {
+        if name.is_bind() && self.staging(name).exists() {
             remove_tree(&bind::staging(name)?)?;
         }
         self.data_paths(name).iter().try_for_each(|path| remove_tree(path))
     }
 
     /// The volumes that have a staging copy that is not verified.
-    fn unverified(&self, table: &Table) -> Vec<String> {
+    fn unverified(&self, table: &Table) -> Vec<DataName> {
         let unverified = table.states.iter().filter(|(name, state)| {
             !matches!(state.phase, Phase::Verified { .. }) && self.staging(name).exists()
         });
@@ -229,7 +234,7 @@ impl Transfers {
             if !table.states.get(&name).is_some_and(State::is_abandoned) {
                 continue;
             }
-            let Some(_turn) = self.take_idle_turn(table, &name) else { continue };
+            let Some(_turn) = self.take_idle_turn(table, name.as_str()) else { continue };
             log::info!("removing the incomplete copy of volume {name}: its move was abandoned");
             log_err_chain!(error, self.remove_data(&name));
         }

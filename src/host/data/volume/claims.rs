@@ -23,8 +23,9 @@ use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
 use skep_model::label;
-use skep_model::volume::{NodeVolume, is_anonymous, is_bind, is_node_local};
+use skep_model::volume::{NodeVolume, is_anonymous, is_node_local};
 use skep_model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
 use skep_os::disk::state_file::{self, StateFileError};
 use skep_os::disk::{Disk as _, HostDisk};
@@ -49,7 +50,7 @@ pub(super) struct NodeClaims {
     /// A leader has sent the claims since they were loaded.
     are_confirmed: AtomicBool,
     /// The data that tasks may use until then.
-    permitted: Mutex<Vec<String>>,
+    permitted: Mutex<Vec<DataName>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,7 +132,7 @@ impl Volumes {
 
     /// Lets tasks use this data before a leader confirms the claims. Unlike a confirmation, it sets
     /// no superseded bind source aside.
-    pub fn permit_unconfirmed(&self, data: Vec<String>) {
+    pub fn permit_unconfirmed(&self, data: Vec<DataName>) {
         self.claims.permitted.lock().extend(data);
     }
 
@@ -169,11 +170,15 @@ impl Volumes {
     }
 
     /// Fails unless each of these names is unclaimed, or has the stamp of the claimed copy.
-    pub(crate) fn check_claims(&self, names: &[String]) -> Result<(), DataError> {
+    pub(crate) fn check_claims(&self, names: &[DataName]) -> Result<(), DataError> {
         let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
-            if are_unknown && !is_anonymous(name) && !is_bind(name) && self.get(name).is_none() {
+            if are_unknown
+                && !is_anonymous(name.as_str())
+                && !name.is_bind()
+                && self.get(name).is_none()
+            {
                 return Err(DataError::WrongData {
                     name: name.clone(),
                     mismatch: Mismatch::Missing,
@@ -182,8 +187,8 @@ impl Volumes {
             if !self.claims.current.lock().claims.contains_key(name) {
                 continue;
             }
-            let _guard = (!is_bind(name)).then(|| self.lock.lock());
-            let found = if is_bind(name) {
+            let _guard = (!name.is_bind()).then(|| self.lock.lock());
+            let found = if name.is_bind() {
                 self.stamp_binds(std::slice::from_ref(name));
                 Some(self.index.stamp(name).unwrap_or_default())
             } else {
@@ -193,7 +198,7 @@ impl Volumes {
             let checked = record.claims.get(name).map(|it| it.check(found, &record.removed));
             drop(record);
             if let Some(Err(mismatch)) = checked {
-                let is_gone = is_bind(name) && self.has_lost(name);
+                let is_gone = name.is_bind() && self.has_lost(name);
                 let mismatch = if is_gone { Mismatch::Missing } else { mismatch };
                 return Err(DataError::WrongData { name: name.clone(), mismatch });
             }
@@ -201,7 +206,7 @@ impl Volumes {
         Ok(())
     }
 
-    pub(in crate::data) fn claim(&self, name: &str) -> Option<ClaimedCopy> {
+    pub(in crate::data) fn claim(&self, name: &DataName) -> Option<ClaimedCopy> {
         self.claims.current.lock().claims.get(name).copied()
     }
 
@@ -222,26 +227,26 @@ impl Volumes {
     }
 
     /// Whether claimed data is gone although the user has not removed it through skep.
-    pub(in crate::data) fn has_lost(&self, name: &str) -> bool {
-        if is_bind(name) {
+    pub(in crate::data) fn has_lost(&self, name: &DataName) -> bool {
+        if let Some(path) = name.bind_path() {
             let is_claimed = self.claims.current.lock().claims.contains_key(name);
-            return is_claimed && matches!(Path::new(name).try_exists(), Ok(false));
+            return is_claimed && matches!(path.try_exists(), Ok(false));
         }
         matches!(
-            self.check_claims(&[name.to_owned()]),
+            self.check_claims(std::slice::from_ref(name)),
             Err(DataError::WrongData { mismatch: Mismatch::Missing, .. })
         )
     }
 
     /// Whether a claimed volume has lost its `_data`, but not its stamp.
-    pub(in crate::data) fn lacks_only_files(&self, name: &str) -> bool {
-        !is_bind(name)
+    pub(in crate::data) fn lacks_only_files(&self, name: &DataName) -> bool {
+        !name.is_bind()
             && self.get(name).is_none()
             && self.claim(name).is_some_and(|it| it.check(self.read_stamp(name), &[]).is_ok())
     }
 
     /// Whether this node would wait for a leader after a restart, before it uses a group's data.
-    pub(in crate::data) fn has_persisted_standby(&self, data: &[String]) -> bool {
+    pub(in crate::data) fn has_persisted_standby(&self, data: &[DataName]) -> bool {
         let is_stored = || {
             let persisted = self.claims.persisted.lock();
             let claims = data.iter().filter_map(|name| persisted.as_ref()?.1.claims.get(name));
@@ -255,18 +260,18 @@ impl Volumes {
     }
 
     /// Fails if a standby may have taken the claim while this node was off.
-    pub(in crate::data) fn check_confirmed(&self, name: &str) -> Result<(), DataError> {
+    pub(in crate::data) fn check_confirmed(&self, name: &DataName) -> Result<(), DataError> {
         let is_from_leader =
             self.are_claims_confirmed() || self.claims.permitted.lock().iter().any(|it| it == name);
         let Some(claim) = self.claim(name).filter(|it| it.is_unconfirmed(is_from_leader)) else {
             return Ok(());
         };
         let mismatch = claim.while_unconfirmed(self.index.stamp(name), &self.removed_copies());
-        Err(DataError::WrongData { name: name.to_owned(), mismatch })
+        Err(DataError::WrongData { name: name.clone(), mismatch })
     }
 
     /// Notes in memory that the user removes a volume. The caller holds the lock.
-    pub(super) fn record_removal(&self, name: &str) {
+    pub(super) fn record_removal(&self, name: &DataName) {
         if let Some(stamp) = self.read_stamp(name) {
             let record = &mut *self.claims.current.lock();
             volume_copy::record_removal(&mut record.removed, &record.claims, name, stamp);
@@ -274,7 +279,7 @@ impl Volumes {
     }
 
     /// Notes in memory that the user replaces the claimed copy, which this node may have lost.
-    pub(in crate::data) fn record_claim_replaced(&self, name: &str) {
+    pub(in crate::data) fn record_claim_replaced(&self, name: &DataName) {
         let record = &mut *self.claims.current.lock();
         if let Some(claimed) = record.claims.get(name) {
             volume_copy::record_removal(&mut record.removed, &record.claims, name, claimed.stamp);
@@ -283,26 +288,26 @@ impl Volumes {
 
     /// Makes a volume that was just imported a new copy, which satisfies the claim on this node. The
     /// caller holds the lock, and calls [`Self::persist_claims`] afterwards.
-    pub(in crate::data) fn restamp_imported(&self, name: &str) {
+    pub(in crate::data) fn restamp_imported(&self, name: &DataName) {
         self.record_removal(name);
         self.record_claim_replaced(name);
-        log_err_chain!(warn, self.write_stamp(&self.root.join(name), new_stamp()));
+        log_err_chain!(warn, self.write_stamp(&self.volume_dir(name), new_stamp()));
         self.reindex(name);
         self.index.notify_urgent();
     }
 
     /// Reads a volume's stamp, after storing the generation that its claim issues.
-    fn refresh(&self, name: &str) -> Option<Stamp> {
+    fn refresh(&self, name: &DataName) -> Option<Stamp> {
         let found = self.reindex(name)?;
         let raised = self.claims.current.lock().claims.get(name).and_then(|it| it.raise(found));
         let Some(raised) = raised else { return Some(found) };
-        let result = self.write_stamp(&self.root.join(name), raised);
+        let result = self.write_stamp(&self.volume_dir(name), raised);
         log_err_chain!(warn, result, "cannot store the generation of volume {name}");
         self.reindex(name)
     }
 
     /// Updates the index from the disk. Returns the stamp if a named volume exists.
-    pub(in crate::data) fn reindex(&self, name: &str) -> Option<Stamp> {
+    pub(in crate::data) fn reindex(&self, name: &DataName) -> Option<Stamp> {
         let Some(volume) = self.get(name).and_then(|volume| self.describe(volume)) else {
             self.index.remove(name);
             return None;
@@ -323,10 +328,11 @@ impl Volumes {
         if is_anonymous(&name) {
             return None;
         }
+        let name = DataName::new(name);
         let stamp = self.read_stamp(&name).unwrap_or_else(|| {
             let stamp = new_stamp();
             // A claim on a volume that a power cut has undone would make its task wait.
-            let written = self.write_stamp(&self.root.join(&name), stamp);
+            let written = self.write_stamp(&self.volume_dir(&name), stamp);
             let synced =
                 written.and_then(|()| HostDisk.sync_dir(&self.root).context("sync", &self.root));
             synced.map(|()| stamp).unwrap_or_else(|err| {
@@ -339,8 +345,8 @@ impl Volumes {
     }
 
     /// `None` if the stamp is missing or damaged.
-    fn read_stamp(&self, name: &str) -> Option<Stamp> {
-        let path = self.root.join(name).join(STAMP_FILE);
+    fn read_stamp(&self, name: &DataName) -> Option<Stamp> {
+        let path = self.volume_dir(name).join(STAMP_FILE);
         let stored = state_file::read::<StoredStamp>(&path, Kind::VOLUME_STAMP, VERSION);
         let stored = match stored {
             Ok(stored) => stored?,
@@ -379,7 +385,7 @@ mod tests {
         let volumes = Volumes::for_test(root.join("volumes"));
         let (source, propagation) = ("/srv/skep-test-missing".to_owned(), <_>::default());
         let kind = MountKind::Bind { source, propagation, non_recursive: false };
-        let (names, binds) = (["data".to_owned()], [Mount::new("/data".to_owned(), false, kind)]);
+        let (names, binds) = (["data".into()], [Mount::new("/data".to_owned(), false, kind)]);
         let passes = || {
             [
                 volumes.check_claims(&names).is_ok(),
@@ -402,7 +408,7 @@ mod tests {
     #[test]
     fn a_standby_counts_only_once_its_flag_is_on_the_disk() {
         let root = std::env::temp_dir().join(format!("skep-claims-flag-{}", std::process::id()));
-        let (volumes, data) = (Volumes::for_test(root.join("volumes")), ["data".to_owned()]);
+        let (volumes, data) = (Volumes::for_test(root.join("volumes")), [DataName::new("data")]);
         let (directory, away) = (root.join("node"), root.join("away"));
         let claim = |has_standby| {
             volumes.set_claims(
@@ -424,10 +430,8 @@ mod tests {
     #[test]
     fn file_formats_are_stable() {
         let (stamp, node) = (Stamp { id: 300, generation: 2 }, Some(NodeId::new(2)));
-        let claims = Claims::from([(
-            "data".to_owned(),
-            ClaimedCopy { stamp, generation: 3, ..<_>::default() },
-        )]);
+        let claims =
+            Claims::from([("data".into(), ClaimedCopy { stamp, generation: 3, ..<_>::default() })]);
         let record = Record { node, claims, removed: vec![299] };
         let hex =
             |bytes: Vec<u8>| -> String { bytes.iter().map(|it| format!("{it:02x}")).collect() };

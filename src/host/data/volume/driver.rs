@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::mount::MsFlags;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::volume_options::MountOptions;
 
 use crate::data::error::DataError;
@@ -53,18 +55,26 @@ const TRANSIENT_ERRORS: [Errno; 11] = [
 ];
 
 /// Mounts the volume `name` at `point`. May block for as long as its server does not respond.
-pub(super) fn mount(name: &str, options: MountOptions<'_>, point: &Path) -> Result<(), DataError> {
+pub(super) fn mount(
+    name: &DataName,
+    options: MountOptions<'_>,
+    point: &Path,
+) -> Result<(), DataError> {
     let MountOptions { fs_type, device, .. } = options;
     // The other options may contain a password.
-    let prefix = format!("failed to mount local volume {name} ({fs_type} {device})");
+    let explain = |reason: String| {
+        Problem::new(format!("failed to mount local volume {name} ({fs_type} {device}): {reason}"))
+            .about(name)
+            .about(device)
+    };
     let (flags, data) = mount_arguments(options, resolve)
-        .map_err(|reason| DataError::Unavailable(format!("{prefix}: {reason}")))?;
+        .map_err(|reason| DataError::Unavailable(explain(reason)))?;
     let failed = |errno: Errno| {
-        let text = format!("{prefix}: {}{}", errno.desc(), advice(errno));
+        let problem = explain(format!("{}{}", errno.desc(), advice(errno)));
         if TRANSIENT_ERRORS.contains(&errno) {
-            DataError::Unavailable(text)
+            DataError::Unavailable(problem)
         } else {
-            DataError::Volume(text)
+            DataError::Volume(problem)
         }
     };
     nix::mount::mount(Some(device), point, Some(fs_type), flags, Some(data.as_str()))

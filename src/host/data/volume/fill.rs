@@ -19,6 +19,7 @@ use std::path::Path;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
+use skep_model::data_name::DataName;
 
 use super::{DATA_DIR, Volumes, has_options};
 use crate::data::copyup::{self, Source};
@@ -32,17 +33,25 @@ const DEFAULT_ROOT_XATTR: &str = "trusted.skep.default-root";
 
 impl Volumes {
     /// Fills an empty volume with what the image has at `target`. `root` is the image's root directory.
-    pub(crate) fn fill(&self, name: &str, root: &dyn AsFd, target: &str) -> Result<(), DataError> {
-        let volume_dir = self.root.join(name);
+    pub(crate) fn fill(
+        &self,
+        name: &DataName,
+        root: &dyn AsFd,
+        target: &str,
+    ) -> Result<(), DataError> {
+        let volume_dir = self.volume_dir(name);
         let data = volume_dir.join(DATA_DIR);
         let fill_lock = lock(&volume_dir)?;
         if has_options(&volume_dir) {
             return fill_mount(&self.mounter.mount_point(name), root, target).map_err(|err| {
-                DataError::Volume(format!(
-                    "cannot copy {target} from the image into volume {name}: {}; the mount option \
-                     volume-nocopy skips this",
-                    err.full_text()
-                ))
+                DataError::Volume(
+                    err.problem()
+                        .prefixed(format!(
+                            "cannot copy {target} from the image into volume {name}: "
+                        ))
+                        .suffixed("; the mount option volume-nocopy skips this")
+                        .about(name),
+                )
             });
         }
         if !is_empty(&data)? {
@@ -160,7 +169,7 @@ mod tests {
         fs::create_dir_all(base.join("i/data")).unwrap();
         fs::write(base.join("i/data/file"), "from the image").unwrap();
         let volumes = Volumes::for_test(base.join("the-folder-of-all-volumes"));
-        volumes.create("vol", &Labels::new(), &Labels::new()).unwrap();
+        volumes.create(&"vol".into(), &Labels::new(), &Labels::new()).unwrap();
         let image = File::open(base.join("i")).unwrap();
         (base, volumes, image)
     }
@@ -181,16 +190,16 @@ mod tests {
         let deep = base.join("i/data").join("d/".repeat(path_budget / 2));
         fs::create_dir_all(&deep).unwrap();
         fs::create_dir(deep.join("x".repeat(4_090 - deep.as_os_str().len()))).unwrap();
-        let err = volumes.fill("vol", &image, "/data").unwrap_err().full_text();
+        let err = volumes.fill(&"vol".into(), &image, "/data").unwrap_err().full_text();
         assert!(err.contains("File name too long"), "{err}");
-        let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
+        let data = volumes.ensure(&"vol".into(), &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), Vec::<String>::new(), "a partial copy is discarded");
         assert_eq!(names(&volumes.root), ["vol"], "the staging directory is removed");
         fs::write(data.join("mine"), "written").unwrap();
         skep_os::tree::remove_tree(&base.join("i/data/d")).unwrap();
-        volumes.fill("vol", &image, "/data").unwrap();
+        volumes.fill(&"vol".into(), &image, "/data").unwrap();
         assert_eq!(
-            names(&volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap()),
+            names(&volumes.ensure(&"vol".into(), &Labels::new(), &Labels::new()).unwrap()),
             ["mine"]
         );
         skep_os::tree::remove_tree(&base).unwrap();
@@ -205,7 +214,7 @@ mod tests {
             .unwrap();
         fs::write(volume_dir.join(FILLED).join("moved"), "as it was").unwrap();
         fs::write(volume_dir.join(DATA_DIR).join("moved"), "changed").unwrap();
-        let data = volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
+        let data = volumes.ensure(&"vol".into(), &Labels::new(), &Labels::new()).unwrap();
         assert_eq!(names(&data), ["file", "moved"]);
         assert_eq!(fs::read_to_string(data.join("moved")).unwrap(), "changed");
         assert_eq!(names(&volume_dir), [DATA_DIR, "about", "stamp"]);
@@ -216,9 +225,9 @@ mod tests {
     fn fill_does_not_block_other_volumes() {
         let (base, volumes, image) = setup("other");
         let fill_lock = lock(&volumes.root.join("vol")).unwrap();
-        volumes.ensure("vol", &Labels::new(), &Labels::new()).unwrap();
-        let data = volumes.ensure("other", &Labels::new(), &Labels::new()).unwrap();
-        volumes.fill("other", &image, "/data").unwrap();
+        volumes.ensure(&"vol".into(), &Labels::new(), &Labels::new()).unwrap();
+        let data = volumes.ensure(&"other".into(), &Labels::new(), &Labels::new()).unwrap();
+        volumes.fill(&"other".into(), &image, "/data").unwrap();
         assert_eq!(names(&data), ["file"]);
         drop(fill_lock);
         skep_os::tree::remove_tree(&base).unwrap();

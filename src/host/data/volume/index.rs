@@ -4,13 +4,14 @@
 use async_channel::{Receiver, Sender};
 use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
+use skep_model::data_name::DataName;
 use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::Stamp;
 
 /// All volumes that are not anonymous.
 #[derive(Debug)]
 pub struct Index {
-    volumes: Mutex<BTreeMap<String, NodeVolume>>,
+    volumes: Mutex<BTreeMap<DataName, NodeVolume>>,
     binds: Mutex<Vec<NodeVolume>>,
     /// Holds one notification, which stands for all changes since the last one was received.
     changes: (Sender<()>, Receiver<()>),
@@ -43,8 +44,8 @@ impl Index {
         }
     }
 
-    pub(in crate::data) fn stamp(&self, name: &str) -> Option<Stamp> {
-        let of_bind = self.binds.lock().iter().find(|it| it.name == name).map(|it| it.stamp);
+    pub(in crate::data) fn stamp(&self, name: &DataName) -> Option<Stamp> {
+        let of_bind = self.binds.lock().iter().find(|it| it.name == *name).map(|it| it.stamp);
         of_bind.or_else(|| self.volumes.lock().get(name).map(|volume| volume.stamp))
     }
 
@@ -83,7 +84,7 @@ impl Index {
         }
     }
 
-    pub(super) fn remove(&self, name: &str) {
+    pub(super) fn remove(&self, name: &DataName) {
         if self.volumes.lock().remove(name).is_some() {
             self.notify();
         }
@@ -101,14 +102,14 @@ mod tests {
     use skep_model::service::Labels;
     use smol::future::{block_on, poll_once};
 
-    use super::{Index, NodeVolume};
+    use super::{DataName, Index, NodeVolume};
     use crate::data::volume::Volumes;
     use crate::data::volume::tests::FakeTasks;
 
     #[test]
     fn named_volumes_are_listed_and_their_changes_notify() {
         let root = std::env::temp_dir().join(format!("skep-volume-index-{}", std::process::id()));
-        let names = |volumes: &Volumes| -> Vec<String> {
+        let names = |volumes: &Volumes| -> Vec<DataName> {
             volumes.index().named().into_iter().map(|volume| volume.name).collect()
         };
         let notified = |volumes: &Volumes| block_on(poll_once(volumes.index().changed())).is_some();
@@ -118,16 +119,16 @@ mod tests {
             .unwrap();
         assert!(!notified(&volumes));
         for name in ["db", "cache"] {
-            volumes.ensure(name, &Labels::new(), &Labels::new()).unwrap();
+            volumes.ensure(&name.into(), &Labels::new(), &Labels::new()).unwrap();
         }
         assert!(notified(&volumes));
-        volumes.ensure("db", &Labels::new(), &Labels::new()).unwrap();
+        volumes.ensure(&"db".into(), &Labels::new(), &Labels::new()).unwrap();
         assert!(!notified(&volumes));
 
         let volumes = Volumes::for_test(root.clone());
         assert_eq!(names(&volumes), ["cache", "db"]);
         assert!(!notified(&volumes));
-        volumes.remove("cache", &FakeTasks::default()).unwrap();
+        volumes.remove(&"cache".into(), &FakeTasks::default()).unwrap();
         assert!(notified(&volumes));
         assert_eq!(names(&volumes), ["db"]);
         std::fs::remove_dir_all(root).unwrap();

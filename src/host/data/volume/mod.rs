@@ -27,15 +27,15 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use skep_archive::open_child_on_same_mount;
 use skep_base::encoding::wire::Kind;
-use skep_base::error_chain;
 use skep_base::id::TaskId;
 use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;
 use skep_base::time::Wall;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_volume::Volume;
+use skep_model::problem::Problem;
 use skep_model::service::Labels;
-use skep_model::volume::is_bind;
 use skep_model::volume_options::MountOptions;
 use skep_os::disk::state_file::{self, StateFileError};
 use skep_os::disk::{Disk as _, HostDisk};
@@ -135,7 +135,7 @@ impl VolumeMetadata {
 
 /// Persists a task's volume list before it uses them. Synced, because an exited task still holds
 /// its volumes after a power cut.
-pub(crate) fn write_list(path: &Path, names: &[String]) -> Result<(), DataError> {
+pub(crate) fn write_list(path: &Path, names: &[DataName]) -> Result<(), DataError> {
     if names.is_empty() {
         return ignore_not_found(std::fs::remove_file(path)).context("remove", path);
     }
@@ -144,12 +144,11 @@ pub(crate) fn write_list(path: &Path, names: &[String]) -> Result<(), DataError>
 }
 
 /// Names of the volumes that a task uses.
-pub(crate) fn read_list(path: &Path) -> Result<Vec<String>, DataError> {
+pub(crate) fn read_list(path: &Path) -> Result<Vec<DataName>, DataError> {
     let names = state_file::read(path, Kind::TASK_VOLUMES, LIST_VERSION).map_err(|err| {
-        let reason = error_chain::format(&err);
-        DataError::Volume(format!(
-            "cannot determine which volumes are in use: {reason}; remove that task to fix this"
-        ))
+        let problem =
+            Problem::from_error(&err).prefixed("cannot determine which volumes are in use: ");
+        DataError::Volume(problem.suffixed("; remove that task to fix this"))
     })?;
     Ok(names.unwrap_or_default())
 }
@@ -194,19 +193,24 @@ impl Volumes {
         &self.transfers
     }
 
-    pub(super) fn data_dir(&self, name: &str) -> PathBuf {
-        self.root.join(name).join(DATA_DIR)
+    /// The directory with a volume's data and metadata.
+    pub(super) fn volume_dir(&self, name: &DataName) -> PathBuf {
+        self.root.join(name.as_str())
+    }
+
+    pub(super) fn data_dir(&self, name: &DataName) -> PathBuf {
+        self.volume_dir(name).join(DATA_DIR)
     }
 
     /// Where tasks find a volume or bind source on this node.
-    pub(crate) fn location(&self, name: &str) -> PathBuf {
-        if is_bind(name) { name.into() } else { self.data_dir(name) }
+    pub(crate) fn location(&self, name: &DataName) -> PathBuf {
+        name.bind_path().map_or_else(|| self.data_dir(name), Path::to_owned)
     }
 
     /// Opens a volume's data, unless it is behind a mount point or a symbolic link.
-    pub(super) fn open_plain_data(&self, name: &str) -> io::Result<File> {
+    pub(super) fn open_plain_data(&self, name: &DataName) -> io::Result<File> {
         File::open(&self.root)
-            .and_then(|root| open_child_on_same_mount(&root, name.as_bytes()))
+            .and_then(|root| open_child_on_same_mount(&root, name.as_str().as_bytes()))
             .and_then(|volume| open_child_on_same_mount(&volume, DATA_DIR.as_bytes()))
             .and_then(|data| {
                 let is_dir = data.metadata()?.is_dir();
@@ -267,11 +271,11 @@ impl Volumes {
     /// half is the task id. This ties the volume to the task and lets a retry find it. The target
     /// is normalized first.
     #[must_use]
-    pub fn anonymous_name(task: TaskId, target: &str) -> String {
+    pub fn anonymous_name(task: TaskId, target: &str) -> DataName {
         let target = normalize_target(target);
         let digest = ring::digest::digest(&ring::digest::SHA256, target.as_bytes());
         let suffix: String = digest.as_ref()[..16].iter().map(|b| format!("{b:02x}")).collect();
-        format!("{:032x}{suffix}", task.0.0)
+        DataName::new(format!("{:032x}{suffix}", task.0.0))
     }
 
     /// All volumes in the order of their names.
@@ -282,11 +286,11 @@ impl Volumes {
         let mut all = Vec::new();
         for entry in std::fs::read_dir(&self.root).context("list the volumes in", &self.root)? {
             let entry = entry.context("list the volumes in", &self.root)?;
-            if let Some(name) = entry.file_name().to_str()
-                && check_name(name).is_ok()
-                && !self.is_adopted(name)
+            if let Some(name) = entry.file_name().to_str().map(DataName::new)
+                && check_name(&name).is_ok()
+                && !self.is_adopted(&name)
             {
-                all.extend(self.get(name));
+                all.extend(self.get(&name));
             }
         }
         all.sort_by(|a, b| a.name.cmp(&b.name));
@@ -295,9 +299,9 @@ impl Volumes {
 
     /// One volume.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<Volume> {
+    pub fn get(&self, name: &DataName) -> Option<Volume> {
         check_name(name).ok()?;
-        let volume_dir = self.root.join(name);
+        let volume_dir = self.volume_dir(name);
         let mountpoint = volume_dir.join(DATA_DIR);
         // Without options, a link is the user's own, or that of a volume whose options file is lost.
         let is_elsewhere = has_options(&volume_dir) || mountpoint.is_symlink();
@@ -313,7 +317,7 @@ impl Volumes {
             us => Wall(us),
         };
         Some(Volume {
-            name: name.to_owned(),
+            name: name.to_string(),
             labels: metadata.labels,
             options,
             created,
@@ -328,21 +332,21 @@ impl Volumes {
     /// refuses.
     pub fn create(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &Labels,
         options: &Labels,
     ) -> Result<Volume, DataError> {
         self.find_or_add(name, labels, options)?;
         self.index.notify_urgent();
         let found = self.get(name);
-        found.ok_or_else(|| DataError::NoSuchVolume(name.to_owned()))
+        found.ok_or_else(|| DataError::NoSuchVolume(name.clone()))
     }
 
     /// The directory with the content of a volume, for a task that has the volume in its list.
     /// Creates and mounts the volume if necessary.
     pub(crate) fn ensure(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &Labels,
         options: &Labels,
     ) -> Result<PathBuf, DataError> {
@@ -350,14 +354,14 @@ impl Volumes {
         if !options.is_empty() {
             return self.mounter.mount(name, options);
         }
-        let volume_dir = self.root.join(name);
+        let volume_dir = self.volume_dir(name);
         fill::resume(&volume_dir)?;
         Ok(volume_dir.join(DATA_DIR))
     }
 
     /// Unmounts those of these volumes that no task uses any more. A failure is only logged,
     /// because a hung server must not keep a task from ending.
-    pub(crate) fn release(&self, names: &[String]) {
+    pub(crate) fn release(&self, names: &[DataName]) {
         for name in names {
             let result = self.mounter.unmount_if_unused(name);
             log_err_chain!(warn, result, "cannot unmount volume {name}");
@@ -365,9 +369,9 @@ impl Volumes {
     }
 
     /// Fails if the user keeps the volume on a file system in fstab that is not mounted.
-    pub(super) fn require_disk(&self, name: &str) -> Result<(), DataError> {
+    pub(super) fn require_disk(&self, name: &DataName) -> Result<(), DataError> {
         // With options, the link leads to skep's own mount, which may hang.
-        if has_options(&self.root.join(name)) {
+        if has_options(&self.volume_dir(name)) {
             return Ok(());
         }
         require_mounted(&self.data_dir(name))
@@ -376,16 +380,17 @@ impl Volumes {
     /// Returns the options that the volume has. Empty `requested` options accept any.
     fn find_or_add(
         &self,
-        name: &str,
+        name: &DataName,
         labels: &Labels,
         requested: &Labels,
     ) -> Result<Labels, DataError> {
         check_name(name)?;
-        MountOptions::parse(requested)
-            .map_err(|reason| DataError::Volume(format!("create {name}: {reason}")))?;
+        MountOptions::parse(requested).map_err(|reason| {
+            DataError::Volume(Problem::new(format!("create {name}: {reason}")).about(name))
+        })?;
         self.require_disk(name)?;
         let _guard = self.lock.lock();
-        let volume_dir = self.root.join(name);
+        let volume_dir = self.volume_dir(name);
         let options = if has_options(&volume_dir) {
             let mount_point = self.mounter.mount_point(name);
             if !requested.is_empty() && options::read(&volume_dir).is_err() {
@@ -403,28 +408,41 @@ impl Volumes {
         // An existing directory may have been restored from a backup while the daemon was running.
         self.reindex(name);
         if !requested.is_empty() && *requested != options {
-            return Err(DataError::Volume(format!(
-                "volume {name} exists on this node with other driver options: use another name, or \
-                 remove it with 'skep volume rm --node self {name}'"
-            )));
+            return Err(DataError::Volume(
+                Problem::new(format!(
+                    "volume {name} exists on this node with other driver options"
+                ))
+                .about(name)
+                .mention(
+                    "use another name, or remove it with",
+                    format!("skep volume rm --node self {name}"),
+                ),
+            ));
         }
         Ok(options)
     }
 
-    fn add(&self, name: &str, labels: &Labels, options: &Labels) -> Result<(), DataError> {
-        let volume_dir = self.root.join(name);
+    fn add(&self, name: &DataName, labels: &Labels, options: &Labels) -> Result<(), DataError> {
+        let volume_dir = self.volume_dir(name);
         if let Ok(target) = std::fs::read_link(volume_dir.join(DATA_DIR)) {
             if options.is_empty() && target != self.mounter.mount_point(name) {
-                return Err(DataError::Volume(format!(
-                    "volume {name} links to {}, which is missing: bring that directory back",
-                    target.display()
-                )));
+                return Err(DataError::Volume(
+                    Problem::new(format!(
+                        "volume {name} links to {}, which is missing: bring that directory back",
+                        target.display()
+                    ))
+                    .about(name)
+                    .about(target.display()),
+                ));
             }
             // The options file is lost. The data is on the device, if the caller still knows it.
             if options.is_empty() {
-                return Err(DataError::Volume(format!(
-                    "volume {name} has lost its driver options: run 'skep volume create' with them"
-                )));
+                return Err(DataError::Volume(
+                    Problem::new(format!("volume {name} has lost its driver options"))
+                        .about(name)
+                        .mention("run", "skep volume create")
+                        .advise(" with them"),
+                ));
             }
             return options::write(&volume_dir, options, &self.mounter.mount_point(name));
         }
@@ -462,20 +480,20 @@ impl Volumes {
     ///
     /// # Errors
     /// If the volume does not exist, is in use, or cannot be deleted.
-    pub fn remove(&self, name: &str, tasks: &dyn Tasks) -> Result<u64, DataError> {
+    pub fn remove(&self, name: &DataName, tasks: &dyn Tasks) -> Result<u64, DataError> {
         check_name(name)?;
         // A new volume of this name must not find the old one's mount.
         self.mounter.unmount_if_unused(name)?;
         let guard = self.lock.lock();
         if self.get(name).is_none() {
-            return Err(DataError::NoSuchVolume(name.to_owned()));
+            return Err(DataError::NoSuchVolume(name.clone()));
         }
         self.transfers.check_not_moving(name)?;
         let users = tasks.live_volume_users()?.into_iter().filter(|user| user.uses(name));
         let users: Vec<String> = users.map(|user| user.task.to_string()).collect();
         if !users.is_empty() {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
-            return Err(DataError::VolumeInUse(text));
+            return Err(DataError::VolumeInUse(Problem::new(text).about(name)));
         }
         self.record_removal(name);
         let trash = self.detach(name, guard)?;
@@ -489,11 +507,12 @@ impl Volumes {
     /// Removes the anonymous volumes of a task.
     pub(crate) fn remove_anonymous(&self, task: TaskId) -> Result<(), DataError> {
         let entries = std::fs::read_dir(&self.root).context("list the volumes in", &self.root)?;
-        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        let names =
+            entries.flatten().filter_map(|entry| entry.file_name().to_str().map(DataName::new));
         for name in names.filter(|name| is_anonymous_of(task, name)).collect::<Vec<_>>() {
             let guard = self.lock.lock();
             // It may have been removed concurrently. Of an adopted volume, only the link is left.
-            if self.root.join(&name).symlink_metadata().is_ok() {
+            if self.volume_dir(&name).symlink_metadata().is_ok() {
                 remove_tree(&self.detach(&name, guard)?)?;
             }
         }
@@ -503,10 +522,10 @@ impl Volumes {
     /// Renames a volume's directory and releases the lock, so that deleting it blocks no other volume.
     pub(super) fn detach(
         &self,
-        name: &str,
+        name: &DataName,
         guard: MutexGuard<'_, ()>,
     ) -> Result<PathBuf, DataError> {
-        let trash = self.move_to_trash(&self.root.join(name))?;
+        let trash = self.move_to_trash(&self.volume_dir(name))?;
         self.index.remove(name);
         drop(guard);
         hit(Point::ContainerVolumeAside);
@@ -515,17 +534,20 @@ impl Volumes {
 }
 
 /// Whether [`Volumes::anonymous_name`] gives this name to a volume of `task`.
-pub(super) fn is_anonymous_of(task: TaskId, name: &str) -> bool {
+pub(super) fn is_anonymous_of(task: TaskId, name: &DataName) -> bool {
+    let name = name.as_str();
     name.len() == 64 && name.starts_with(&format!("{:032x}", task.0.0))
 }
 
-pub(super) fn check_name(name: &str) -> Result<(), DataError> {
+pub(super) fn check_name(name: &DataName) -> Result<(), DataError> {
+    let name = name.as_str();
     let first = name.starts_with(|c: char| c.is_ascii_alphanumeric());
     let rest = name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'.' | b'-'));
     if !first || !rest || name.len() > NAME_BYTES_MAX - 1 {
-        return Err(DataError::Volume(format!(
+        let text = format!(
             "create {name}: \"{name}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
-        )));
+        );
+        return Err(DataError::Volume(text.into()));
     }
     Ok(())
 }

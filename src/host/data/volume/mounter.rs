@@ -9,6 +9,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use skep_base::io_error::ignore_not_found;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::Labels;
 use skep_model::volume_options::MountOptions;
 use skep_os::mount_table;
@@ -27,12 +29,12 @@ pub(in crate::data) struct Mounter {
 }
 
 impl Mounter {
-    pub(super) fn mount_point(&self, name: &str) -> PathBuf {
-        self.exec_root.join("volumes").join(name)
+    pub(super) fn mount_point(&self, name: &DataName) -> PathBuf {
+        self.exec_root.join("volumes").join(name.as_str())
     }
 
     /// Mounts the volume unless it is mounted, and checks that its file system responds.
-    pub(super) fn mount(&self, name: &str, options: Labels) -> Result<PathBuf, DataError> {
+    pub(super) fn mount(&self, name: &DataName, options: Labels) -> Result<PathBuf, DataError> {
         self.with_timeout(name, move |mounter, name| {
             let mounted = mounter.mount_now(name, &options);
             // The task may have been removed while the mount hung.
@@ -42,11 +44,11 @@ impl Mounter {
     }
 
     /// Unmounts the volume if it is mounted and no task uses it.
-    pub(super) fn unmount_if_unused(&self, name: &str) -> Result<(), DataError> {
+    pub(super) fn unmount_if_unused(&self, name: &DataName) -> Result<(), DataError> {
         // Reads the parent, because looking up the mount point itself may hang.
         let mut points =
             fs::read_dir(self.exec_root.join("volumes")).into_iter().flatten().flatten();
-        if !points.any(|mount_point| mount_point.file_name() == name) {
+        if !points.any(|mount_point| mount_point.file_name() == name.as_str()) {
             return Ok(());
         }
         self.with_timeout(name, Self::unmount_now)
@@ -55,21 +57,23 @@ impl Mounter {
     /// Also keeps a mount and an unmount of one volume from running at once.
     fn with_timeout<T: Send + 'static>(
         &self,
-        name: &str,
-        call: impl FnOnce(&Self, &str) -> Result<T, DataError> + Send + 'static,
+        name: &DataName,
+        call: impl FnOnce(&Self, &DataName) -> Result<T, DataError> + Send + 'static,
     ) -> Result<T, DataError> {
-        let (mounter, owned) = (self.clone(), name.to_owned());
+        let (mounter, owned) = (self.clone(), name.clone());
         let description = format!("the file system of volume {name}");
-        fs_timeout::run(&self.mount_point(name), &description, move || call(&mounter, &owned))
+        fs_timeout::run(&self.mount_point(name), name, &description, move || call(&mounter, &owned))
     }
 
-    fn mount_now(&self, name: &str, options: &Labels) -> Result<PathBuf, DataError> {
+    fn mount_now(&self, name: &DataName, options: &Labels) -> Result<PathBuf, DataError> {
         let parent = self.exec_root.join("volumes");
         create_dir(&parent, 0o700)?;
-        let mount_point = parent.canonicalize().context("resolve", &parent)?.join(name);
-        let options = MountOptions::parse(options).map_err(DataError::Volume)?;
+        let mount_point = parent.canonicalize().context("resolve", &parent)?.join(name.as_str());
         let options =
-            options.ok_or_else(|| DataError::Volume(format!("volume {name} has no device")))?;
+            MountOptions::parse(options).map_err(|reason| DataError::Volume(reason.into()))?;
+        let options = options.ok_or_else(|| {
+            DataError::Volume(Problem::new(format!("volume {name} has no device")).about(name))
+        })?;
         let source =
             if options.is_bind() { require_mounted(Path::new(options.device)) } else { Ok(()) };
         // Tasks that wait for a lost disk still count as users of the volume's old mount.
@@ -90,12 +94,14 @@ impl Mounter {
             }
         }
         fs_timeout::probe(&mount_point).map_err(|errno| {
-            DataError::Unavailable(format!("cannot access volume {name}: {}", errno.desc()))
+            DataError::Unavailable(
+                Problem::new(format!("cannot access volume {name}: {}", errno.desc())).about(name),
+            )
         })?;
         Ok(mount_point)
     }
 
-    fn unmount_now(&self, name: &str) -> Result<(), DataError> {
+    fn unmount_now(&self, name: &DataName) -> Result<(), DataError> {
         if self.is_used(name)? {
             return Ok(());
         }
@@ -104,7 +110,7 @@ impl Mounter {
         ignore_not_found(fs::remove_dir(&mount_point)).context("remove", &mount_point)
     }
 
-    fn is_used(&self, name: &str) -> Result<bool, DataError> {
+    fn is_used(&self, name: &DataName) -> Result<bool, DataError> {
         let tasks = self.exec_root.join("tasks");
         for task in fs::read_dir(&tasks).context("list", &tasks)? {
             let task = task.context("list", &tasks)?.file_name();

@@ -9,8 +9,8 @@ use std::fs;
 use std::path::Path;
 
 use skep_base::encoding::wire::Kind;
-use skep_base::error_chain;
 use skep_base::io_error::ignore_not_found;
+use skep_model::problem::Problem;
 use skep_model::service::Labels;
 use skep_os::disk::state_file;
 
@@ -31,11 +31,13 @@ pub(crate) fn has_options(volume_dir: &Path) -> bool {
 pub(super) fn read(volume_dir: &Path) -> Result<Labels, DataError> {
     let options = state_file::read(&volume_dir.join(FILE), Kind::VOLUME_OPTIONS, VERSION);
     options.map(Option::unwrap_or_default).map_err(|err| {
-        DataError::Volume(format!(
-            "cannot read the volume's driver options: {}; run 'skep volume create' with them, \
-             which keeps the data on its device",
-            error_chain::format(&err)
-        ))
+        DataError::Volume(
+            Problem::from_error(&err)
+                .prefixed("cannot read the volume's driver options: ")
+                .separated_by("; ")
+                .mention("run", "skep volume create")
+                .advise(" with them, which keeps the data on its device"),
+        )
     })
 }
 
@@ -75,9 +77,9 @@ mod tests {
         let (volume_dir, none) = (root.join("volumes/nas"), Labels::new());
         let options = from_text("type=nfs device=:/x o=addr=nas");
         let volumes = Volumes::for_test(root.join("volumes"));
-        volumes.create("plain", &none, &none).unwrap();
+        volumes.create(&"plain".into(), &none, &none).unwrap();
         assert_eq!(stored_level::required(&root), 1);
-        volumes.create("nas", &none, &options).unwrap();
+        volumes.create(&"nas".into(), &none, &options).unwrap();
         assert_eq!(stored_level::required(&root), 2);
         let hex: String = fs::read(volume_dir.join(FILE))
             .unwrap()
@@ -88,27 +90,34 @@ mod tests {
             .assert_eq(&format!("{hex}\n"));
 
         let volumes = Volumes::for_test(root.join("volumes"));
-        assert_eq!(volumes.create("nas", &none, &none).unwrap().options, options);
+        assert_eq!(volumes.create(&"nas".into(), &none, &none).unwrap().options, options);
         let local: Vec<_> = volumes.index().named().iter().map(|it| it.local).collect();
         assert_eq!(local, [false, true]);
-        let error = volumes.ensure("plain", &none, &options).unwrap_err().to_string();
+        let error = volumes.ensure(&"plain".into(), &none, &options).unwrap_err().to_string();
         assert!(error.contains("exists on this node with other driver options"), "{error}");
 
         fs::write(volume_dir.join(FILE), "damaged").unwrap();
-        let error = volumes.ensure("nas", &none, &none).unwrap_err().to_string();
+        let error = volumes.ensure(&"nas".into(), &none, &none).unwrap_err().to_string();
         assert!(error.contains("cannot read the volume's driver options"), "{error}");
-        assert!(volumes.get("nas").is_some(), "it can still be removed");
+        assert!(volumes.get(&"nas".into()).is_some(), "it can still be removed");
         // This is also what the first release sees.
         fs::remove_file(volume_dir.join(FILE)).unwrap();
-        volumes.ensure("nas", &none, &none).unwrap_err();
-        assert!(volumes.get("nas").is_some(), "a claim on it must not report the data as lost");
+        volumes.ensure(&"nas".into(), &none, &none).unwrap_err();
+        assert!(
+            volumes.get(&"nas".into()).is_some(),
+            "a claim on it must not report the data as lost"
+        );
         assert!(!volume_dir.join(DATA_DIR).exists());
-        assert_eq!(volumes.create("nas", &none, &options).unwrap().options, options);
+        assert_eq!(volumes.create(&"nas".into(), &none, &options).unwrap().options, options);
 
-        let data = volumes.ensure("plain", &none, &none).unwrap();
+        let data = volumes.ensure(&"plain".into(), &none, &none).unwrap();
         fs::rename(&data, root.join("disk")).unwrap();
         std::os::unix::fs::symlink(root.join("disk"), &data).unwrap();
-        assert_eq!(volumes.ensure("plain", &none, &none).unwrap(), data, "the user's link works");
+        assert_eq!(
+            volumes.ensure(&"plain".into(), &none, &none).unwrap(),
+            data,
+            "the user's link works"
+        );
         fs::remove_dir_all(root).unwrap();
     }
 }

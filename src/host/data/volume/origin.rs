@@ -1,6 +1,7 @@
 //! Marks the data on which a task starts afresh. `archive::origin` describes the mark.
 
 use skep_archive::origin::renew_if_empty;
+use skep_model::data_name::DataName;
 use skep_model::service::Mount;
 
 use super::{Volumes, has_options};
@@ -12,11 +13,11 @@ impl Volumes {
     /// may write. Call this before the volumes get the image's files. A failure does not stop the task.
     pub(crate) fn renew_origins(
         &self,
-        volumes: &[String],
+        volumes: &[DataName],
         mounts: &[Mount],
-        claimed_binds: &[String],
+        claimed_binds: &[DataName],
     ) {
-        for name in volumes.iter().filter(|name| !has_options(&self.root.join(name))) {
+        for name in volumes.iter().filter(|name| !has_options(&self.volume_dir(name))) {
             let path = self.data_dir(name);
             // The list also has the image's volumes whose place another mount has taken.
             if path.exists() {

@@ -1,5 +1,7 @@
 //! Tests of the volume store.
 
+use skep_model::data_name::DataName;
+
 use super::*;
 use crate::data::tasks::{Mounts, VolumeUser};
 
@@ -19,7 +21,7 @@ pub(in crate::data) struct FakeTasks {
 
 impl FakeTasks {
     fn using(task: TaskId, volumes: &[&str]) -> Self {
-        let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
+        let volumes = volumes.iter().map(|name| DataName::new(*name)).collect();
         Self { users: vec![VolumeUser { task, volumes }] }
     }
 }
@@ -37,15 +39,15 @@ impl Tasks for FakeTasks {
         self.volume_users()
     }
 
-    fn mounting(&self, _data: &[String], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+    fn mounting(&self, _data: &[DataName], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
         Ok(Vec::new())
     }
 
-    fn running_with(&self, _name: &str) -> Result<Option<TaskId>, DataError> {
+    fn running_with(&self, _name: &DataName) -> Result<Option<TaskId>, DataError> {
         Ok(None)
     }
 
-    fn while_paused(&self, _data: &[String], work: &mut dyn FnMut()) -> Result<(), String> {
+    fn while_paused(&self, _data: &[DataName], work: &mut dyn FnMut()) -> Result<(), String> {
         work();
         Ok(())
     }
@@ -64,7 +66,7 @@ fn metadata_encoding_is_frozen_and_corruption_keeps_the_volume() {
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
         .assert_eq(&format!("{hex}\n"));
-    let created = volumes.create("data", &metadata.labels, &Labels::new()).unwrap();
+    let created = volumes.create(&"data".into(), &metadata.labels, &Labels::new()).unwrap();
     let path = root.join("data").join(METADATA_FILE);
     let good = std::fs::read(&path).unwrap();
     for bad in [&good[..good.len() - 1], b"", b"{}"] {
@@ -86,7 +88,7 @@ fn leftovers_are_cleared() {
         std::fs::create_dir_all(root.join(name).join(DATA_DIR).join("much")).unwrap();
     }
     let volumes = Volumes::for_test(root.clone());
-    volumes.create("data", &Labels::new(), &Labels::new()).unwrap();
+    volumes.create(&"data".into(), &Labels::new(), &Labels::new()).unwrap();
     let names = || {
         let entries = std::fs::read_dir(&root).unwrap();
         let mut names: Vec<_> = entries.map(|e| e.unwrap().file_name()).collect();
@@ -120,9 +122,9 @@ fn a_deep_volume_is_removed_with_few_descriptors() {
     }
     let root = std::env::temp_dir().join(format!("skep-volume-deep-{}", std::process::id()));
     let volumes = Volumes::for_test(root.clone());
-    let data = volumes.ensure("deep", &Labels::new(), &Labels::new()).unwrap();
+    let data = volumes.ensure(&"deep".into(), &Labels::new(), &Labels::new()).unwrap();
     std::fs::create_dir_all(data.join("d/".repeat(1_500))).unwrap();
-    volumes.remove("deep", &FakeTasks::default()).unwrap();
+    volumes.remove(&"deep".into(), &FakeTasks::default()).unwrap();
     assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
     std::fs::remove_dir(root).unwrap();
 }
@@ -132,9 +134,9 @@ fn create_list_and_remove() {
     let root = std::env::temp_dir().join(format!("skep-volumes-{}", std::process::id()));
     let volumes = Volumes::for_test(root.clone());
     let labels = Labels::from([("a".to_owned(), "b".to_owned())]);
-    let created = volumes.create("data", &labels, &Labels::new()).unwrap();
+    let created = volumes.create(&"data".into(), &labels, &Labels::new()).unwrap();
     assert_eq!(created.labels, labels);
-    assert_eq!(volumes.create("data", &Labels::new(), &Labels::new()).unwrap(), created);
+    assert_eq!(volumes.create(&"data".into(), &Labels::new(), &Labels::new()).unwrap(), created);
     let task = TaskId::new(7);
     volumes.ensure(&Volumes::anonymous_name(task, "/x"), &Labels::new(), &Labels::new()).unwrap();
     assert_eq!(volumes.list().unwrap().len(), 2);
@@ -142,18 +144,18 @@ fn create_list_and_remove() {
     volumes.remove_anonymous(task).unwrap();
     assert_eq!(volumes.list().unwrap(), vec![created]);
     let users = &FakeTasks::using(task, &["data"]);
-    let err = volumes.remove("data", users).unwrap_err().to_string();
+    let err = volumes.remove(&"data".into(), users).unwrap_err().to_string();
     assert_eq!(err, format!("remove data: volume is in use - [{task}]"));
     let unlisted = Volumes::anonymous_name(task, "/of/image");
     volumes.ensure(&unlisted, &Labels::new(), &Labels::new()).unwrap();
     let err = volumes.remove(&unlisted, users).unwrap_err().to_string();
     assert_eq!(err, format!("remove {unlisted}: volume is in use - [{task}]"));
     volumes.remove(&unlisted, &FakeTasks::using(TaskId::new(8), &[])).unwrap();
-    volumes.remove("data", &FakeTasks::default()).unwrap();
-    let err = volumes.remove("data", &FakeTasks::default()).unwrap_err().to_string();
+    volumes.remove(&"data".into(), &FakeTasks::default()).unwrap();
+    let err = volumes.remove(&"data".into(), &FakeTasks::default()).unwrap_err().to_string();
     assert_eq!(err, "get data: no such volume");
     for bad in [".", "", "../x", "a/b", ".hidden", "a b"] {
-        assert!(volumes.create(bad, &labels, &Labels::new()).is_err(), "{bad}");
+        assert!(volumes.create(&bad.into(), &labels, &Labels::new()).is_err(), "{bad}");
     }
     std::fs::remove_dir_all(root).unwrap();
 }
@@ -162,12 +164,12 @@ fn create_list_and_remove() {
 fn removal_reports_the_size_of_the_files() {
     let root = std::env::temp_dir().join(format!("skep-volume-size-{}", std::process::id()));
     let volumes = Volumes::for_test(root.clone());
-    let data = volumes.ensure("data", &Labels::new(), &Labels::new()).unwrap();
+    let data = volumes.ensure(&"data".into(), &Labels::new(), &Labels::new()).unwrap();
     std::fs::create_dir(data.join("sub")).unwrap();
     std::fs::write(data.join("sub/file"), [0; 1_000]).unwrap();
     std::fs::hard_link(data.join("sub/file"), data.join("same")).unwrap();
     std::os::unix::fs::symlink("sub", data.join("link")).unwrap();
-    assert_eq!(volumes.remove("data", &FakeTasks::default()).unwrap(), 1_003);
+    assert_eq!(volumes.remove(&"data".into(), &FakeTasks::default()).unwrap(), 1_003);
     std::fs::remove_dir_all(root).unwrap();
 }
 
@@ -181,11 +183,13 @@ fn adoption_after_a_rollback_keeps_both_volumes() {
         let data = volumes.ensure(&Volumes::anonymous_name(task, "/data"), &none, &none).unwrap();
         std::fs::write(data.join("file"), content).unwrap();
         let successor = || FakeTasks::using(TaskId::new(3), &["db"]).live_volume_users();
-        volumes.adopt(task, "/data", ("db", &none), &root.join("-list"), successor).unwrap_err();
+        volumes
+            .adopt(task, "/data", (&"db".into(), &none), &root.join("-list"), successor)
+            .unwrap_err();
         // Each start of the daemon adopts again.
         for _ in 0..2 {
             volumes
-                .adopt(task, "/data", ("db", &none), &root.join("-list"), || Ok(vec![]))
+                .adopt(task, "/data", (&"db".into(), &none), &root.join("-list"), || Ok(vec![]))
                 .unwrap();
         }
     }
@@ -200,10 +204,10 @@ fn adoption_after_a_rollback_keeps_both_volumes() {
 fn an_existing_volume_becomes_an_image_volume_but_gets_no_other_labels() {
     let root = std::env::temp_dir().join(format!("skep-volume-label-{}", std::process::id()));
     let (volumes, none) = (Volumes::for_test(root.clone()), Labels::new());
-    volumes.create("db", &none, &none).unwrap();
+    volumes.create(&"db".into(), &none, &none).unwrap();
     for (key, is_added) in [("team", false), ("skep.image-volume", true)] {
-        volumes.ensure("db", &Labels::from([(key.into(), "/data".into())]), &none).unwrap();
-        assert_eq!(volumes.get("db").unwrap().labels.contains_key(key), is_added, "{key}");
+        volumes.ensure(&"db".into(), &Labels::from([(key.into(), "/data".into())]), &none).unwrap();
+        assert_eq!(volumes.get(&"db".into()).unwrap().labels.contains_key(key), is_added, "{key}");
     }
     std::fs::remove_dir_all(root).unwrap();
 }

@@ -6,14 +6,15 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::DeployPlan;
 use skep_model::engine::volume::{
     BindClaim, KIND_BROKEN_LINK, KIND_DEVICE, KIND_FILE, KIND_SOCKET,
 };
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
-use skep_model::local_data::{DataLabels, overlaps};
-use skep_model::volume::{argument, is_bind};
+use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::{LEVEL, Mismatch};
 
 use super::Planner;
@@ -25,8 +26,8 @@ use crate::restore_state::hold_reason;
 
 impl Planner<'_> {
     /// The host paths that each service claims, sorted.
-    pub(super) fn claimed_binds(&self) -> Vec<Vec<String>> {
-        let select = |service: &Planned<'_>, others: &[String]| {
+    pub(super) fn claimed_binds(&self) -> Vec<Vec<DataName>> {
+        let select = |service: &Planned<'_>, others: &[DataName]| {
             let claimed =
                 service.new.sources().into_iter().filter(|it| self.claims(service, it, others));
             Vec::from_iter(BTreeSet::from_iter(claimed.map(|source| source.name)))
@@ -35,15 +36,17 @@ impl Planner<'_> {
         self.services.iter().map(|service| select(service, &direct)).collect()
     }
 
-    fn claims(&self, service: &Planned<'_>, source: &Source<'_>, others: &[String]) -> bool {
+    fn claims(&self, service: &Planned<'_>, source: &Source<'_>, others: &[DataName]) -> bool {
         let (path, is_relative) = (&source.name, service.is_relative(&source.name));
         let is_listed = service.old.as_ref().is_some_and(|old| old.lists(path))
             || (service.old.is_none()
                 && self.catalog.record(path).claim_of(service.new.name()).is_some());
         let is_data = match is_relative {
-            true => !path.ends_with(".sock"),
+            true => !path.as_str().ends_with(".sock"),
             false => {
-                is_bind(path) && may_hold_data(path) && source.label(&label::PINNED) != Some(false)
+                path.is_bind()
+                    && may_hold_data(path.as_str())
+                    && source.label(&label::PINNED) != Some(false)
             }
         };
         let is_everywhere = || {
@@ -57,13 +60,13 @@ impl Planner<'_> {
         is_data
             && !service.context.shared_binds
             && service.new.count().is_some()
-            && (is_relative || others.iter().any(|other| overlaps(path, other)) || needs_node())
+            && (is_relative || others.iter().any(|other| path.overlaps(other)) || needs_node())
             && (is_listed || self.is_local_data(service, path))
     }
 
     /// A network file system counts only if every node for the service has it, or has content there as
     /// its server does. A task on another node would start with an empty directory.
-    pub(super) fn is_local_data(&self, service: &Planned<'_>, path: &str) -> bool {
+    pub(super) fn is_local_data(&self, service: &Planned<'_>, path: &DataName) -> bool {
         let statuses = self.statuses_for(service, path);
         let is_shared = statuses.iter().any(|it| it.is_network)
             && statuses.iter().all(|it| it.is_network || it.has_content);
@@ -71,7 +74,7 @@ impl Planner<'_> {
     }
 
     /// Whether a node has a regular file at the path, and none has other content there.
-    pub(super) fn is_file(&self, service: &Planned<'_>, path: &str) -> bool {
+    pub(super) fn is_file(&self, service: &Planned<'_>, path: &DataName) -> bool {
         let statuses = self.statuses_for(service, path);
         statuses.iter().any(|it| it.kind == KIND_FILE)
             && statuses.iter().all(|it| it.kind == KIND_FILE || !it.has_content)
@@ -84,7 +87,7 @@ impl Planner<'_> {
         // The binds of a skipped member also decide where the group's volumes are created.
         let is_written = placement.members.iter().any(|it| !it.context.is_skipped);
         for found @ Found { service, name: path, .. } in
-            placement.found.iter().filter(|it| is_bind(&it.name))
+            placement.found.iter().filter(|it| it.name.is_bind())
         {
             // The job of `compose run` stands in for its service, whose claim would outlive it.
             let is_job = |it: &Found<'_>| it.name == *path && it.service.kind().is_one_off();
@@ -129,7 +132,7 @@ impl Planner<'_> {
     }
 
     /// Whether a task has used the path on this node, and it no longer exists there.
-    fn has_vanished(&self, path: &str, node: NodeId) -> bool {
+    fn has_vanished(&self, path: &DataName, node: NodeId) -> bool {
         let record = self.catalog.record(path);
         record.copies.contains_key(&node)
             && !record.claims.iter().all(|claim| self.is_void(path, claim))
@@ -139,7 +142,8 @@ impl Planner<'_> {
     /// Whether the user has removed the services of a path, and then its only copy. The empty parent
     /// of an absolute path may be the mount point of a disk that fstab does not list.
     fn starts_afresh(&self, Found { service, name: path, .. }: &Found<'_>, node: NodeId) -> bool {
-        let (catalog, parent) = (self.catalog, path.rsplit_once('/').map_or("", |it| it.0));
+        let (catalog, parent) =
+            (self.catalog, path.as_str().rsplit_once('/').map_or("", |it| it.0));
         let is_copy = |other: &NodeId| !catalog.record(path).is_released(*other);
         service.old.is_none()
             && self.has_vanished(path, node)
@@ -148,7 +152,9 @@ impl Planner<'_> {
             && catalog.record(path).claims.iter().all(|it| catalog.service(&it.service).is_none())
             && !catalog.standbys().iter().any(|it| it.can_replace(path))
             && !self.nodes_with_content(path).iter().any(is_copy)
-            && (service.is_relative(path) || parent.is_empty() || self.has_content(parent, node))
+            && (service.is_relative(path)
+                || parent.is_empty()
+                || self.has_content(&parent.into(), node))
     }
 
     /// A new claim lets the node create the path. The first service that mounts it gets the warning.
@@ -159,10 +165,13 @@ impl Planner<'_> {
     ) -> BindClaim {
         let first = self.services.iter().find(|it| !it.context.is_skipped && it.new.mounts(path));
         let place = (node != self.local).then(|| format!(" on {}", self.catalog.node_name(node)));
-        first.unwrap_or(service).warn(&format!(
-            "{path} no longer exists{}, so it starts empty",
-            place.unwrap_or_default()
-        ));
+        first.unwrap_or(service).warn(
+            Problem::new(format!(
+                "{path} no longer exists{}, so it starts empty",
+                place.unwrap_or_default()
+            ))
+            .about(path),
+        );
         request(path, service.new.name(), Some(node))
     }
 
@@ -174,50 +183,66 @@ impl Planner<'_> {
             let host = catalog.node_name(node);
             if self.has_vanished(path, node) {
                 let has_standby = catalog.standbys().iter().any(|it| it.can_replace(path));
-                let other = content.first().map(|it| catalog.node_name(*it)).map(|other| {
-                    format!(
-                        ". To use the files on {other}, run 'skep volume release --to {other} {}'",
-                        argument(path)
-                    )
-                });
-                let problem = if !has_standby && self.has_lost_copy(path, node) {
+                let mut problem = if !has_standby && self.has_lost_copy(path, node) {
                     explain_lost_copy(path, &host)
                 } else {
                     Mismatch::Missing.explain_with(path, &host, has_standby)
                 };
-                service.refuse(&(problem + &other.filter(|_| !has_standby).unwrap_or_default()));
+                if let Some(other) = content.first().filter(|_| !has_standby) {
+                    let other = catalog.node_name(*other);
+                    let release = format!("skep volume release --to {other} {}", path.argument());
+                    problem =
+                        problem.mention(format!(". To use the files on {other}, run"), release);
+                }
+                service.refuse(problem);
             } else if !is_compared
                 && content.iter().any(|other| *other != node)
                 && !self.can_deliver(found)
             {
-                service.warn(&format!(
-                    "{path} has content on {}, and the service uses the path on {host}: to change \
-                     that, scale it to zero and run 'skep volume release --to NODE {}'",
-                    catalog.node_names(&content),
-                    argument(path)
-                ));
+                service.warn(
+                    Problem::new(format!(
+                        "{path} has content on {}, and the service uses the path on {host}",
+                        catalog.node_names(&content)
+                    ))
+                    .about(path)
+                    .mention(
+                        "to change that, scale it to zero and run",
+                        format!("skep volume release --to NODE {}", path.argument()),
+                    ),
+                );
             }
         }
         let mut unknown = service.eligible.clone();
         unknown.retain(|other| !found.is_in_use && self.status(path, *other).is_none());
         if !unknown.is_empty() {
-            service.warn(&format!(
-                "cannot ask {} for data in {path}: check below that the service uses the right node",
-                catalog.node_names(&unknown)
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "cannot ask {} for data in {path}: check below that the service uses the \
+                     right node",
+                    catalog.node_names(&unknown)
+                ))
+                .about(path),
+            );
         }
         if !found.is_in_use && service.is_relative(path) && !service.admits(self.local) {
-            service.warn(&format!(
-                "the constraints exclude this node, so the service mounts {path} of another node"
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "the constraints exclude this node, so the service mounts {path} of another \
+                     node"
+                ))
+                .about(path),
+            );
         } else if let Some(node) = node.filter(|_| found.nodes.is_empty())
             && [self.local, node].map(|id| self.status(path, id).is_some_and(|it| it.exists))
                 == [true, false]
         {
             let host = catalog.node_name(node);
-            service.warn(&format!(
-                "{path} on this node stays empty, because the service has to run on {host}"
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "{path} on this node stays empty, because the service has to run on {host}"
+                ))
+                .about(path),
+            );
         }
     }
 
@@ -243,16 +268,18 @@ impl Planner<'_> {
 }
 
 /// Omits the advice to create the path, because the node would refuse that directory as outdated.
-fn explain_lost_copy(path: &str, host: &str) -> String {
-    format!(
+fn explain_lost_copy(path: &DataName, host: &str) -> Problem {
+    Problem::new(format!(
         "bind source {path:?} is no longer on {host}, which may have started from an old disk \
-         image: import a backup with 'skep volume import {arg}', or run 'skep volume release \
-         {arg}' to use another copy or an empty one",
-        arg = argument(path)
-    )
+         image"
+    ))
+    .about(path)
+    .mention("import a backup with", format!("skep volume import {}", path.argument()))
+    .mention(", or run", format!("skep volume release {}", path.argument()))
+    .advise(" to use another copy or an empty one")
 }
 
-fn request(path: &str, service: &str, node: Option<NodeId>) -> BindClaim {
+fn request(path: &DataName, service: &str, node: Option<NodeId>) -> BindClaim {
     let node_id = node.map(|it| it.to_string()).unwrap_or_default();
-    BindClaim { path: path.to_owned(), service: service.to_owned(), node_id }
+    BindClaim { path: path.clone(), service: service.to_owned(), node_id }
 }

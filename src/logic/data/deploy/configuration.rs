@@ -5,11 +5,11 @@
 //! Other binds are copied only once, for a service that cannot run beside the folder.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::edits::{self, Edits};
 use skep_model::engine::volume::DataStatus;
-use skep_model::local_data::{contains, overlaps};
+use skep_model::problem::{Problem, argument};
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::argument;
 use skep_model::volume_copy::BIND_LEVEL;
 
 use super::Planner;
@@ -28,16 +28,19 @@ pub(super) enum Delivery {
 }
 
 impl Planner<'_> {
-    fn is_configuration(&self, path: &str) -> bool {
+    fn is_configuration(&self, path: &DataName) -> bool {
         let writes = |service: &Planned<'_>| {
             service
                 .binds
                 .iter()
-                .any(|bind| overlaps(bind, path) && writes_data_to(&service.new.task.spec, bind))
+                .any(|bind| bind.overlaps(path) && writes_data_to(&service.new.task.spec, bind))
         };
         let is_outside = |name: &str| self.services.iter().all(|it| it.new.name() != name);
-        let mut records =
-            self.catalog.records(path).into_iter().filter(|(inner, _)| overlaps(inner, path));
+        let mut records = self
+            .catalog
+            .records(path.as_str())
+            .into_iter()
+            .filter(|(inner, _)| inner.overlaps(path));
         !self.services.iter().any(writes)
             && !records.any(|(_, record)| {
                 record.is_written && record.claims.iter().any(|claim| is_outside(&claim.service))
@@ -48,7 +51,7 @@ impl Planner<'_> {
     pub(super) fn is_initial(&self, Found { service, name, is_in_use, .. }: &Found<'_>) -> bool {
         let exists = |node: &NodeId| self.status(name, *node).is_none_or(|it| it.exists);
         let mut users =
-            self.services.iter().filter(|it| it.binds.iter().any(|bind| overlaps(bind, name)));
+            self.services.iter().filter(|it| it.binds.iter().any(|bind| bind.overlaps(name)));
         !is_in_use
             && service.is_relative(name)
             && !service.kind().is_standalone()
@@ -57,7 +60,7 @@ impl Planner<'_> {
                 .catalog
                 .records("/")
                 .iter()
-                .all(|(other, it)| !contains(name, other) || it.claims.is_empty())
+                .all(|(other, it)| !name.contains(other) || it.claims.is_empty())
             && self.catalog.has_level(BIND_LEVEL, &service.eligible)
             && self.status(name, self.local).is_some_and(|it| it.exists)
             && !service.eligible.iter().any(exists)
@@ -123,10 +126,14 @@ impl Planner<'_> {
             }
             None => ("it is too large to copy in a deploy", "edit it there"),
         };
-        service.warn(&format!(
-            "the service uses {path} on {}, and the files on this node have no effect, because {cause}: {remedy}",
-            self.catalog.node_name(node)
-        ));
+        service.warn(
+            Problem::new(format!(
+                "the service uses {path} on {}, and the files on this node have no effect, \
+                 because {cause}: {remedy}",
+                self.catalog.node_name(node)
+            ))
+            .about(path),
+        );
         Delivery::Nothing
     }
 
@@ -168,7 +175,7 @@ impl Planner<'_> {
         let files = edits::list(path, &edits.conflicts);
         let cause = edits::describe_conflict(&files, &own, &host, has_baseline);
         service.result.borrow_mut().has_unused_files = true;
-        service.refuse(&format!("{cause}. {}", edits::conflict_remedy(path, &own, &host)));
+        service.refuse(edits::conflict(cause, path, &own, &host));
     }
 
     fn report_remote_edits(
@@ -181,12 +188,19 @@ impl Planner<'_> {
             return;
         }
         let [own, host] = [self.local, node].map(|id| self.catalog.node_name(id));
-        let target = format!("{} {}", argument(path), argument(&host));
-        service.warn(&format!(
-            "{} changed on {host}, and the service keeps that version. To copy it to this folder, \
-             run 'skep volume sync {target}'. To replace it, run 'skep volume sync --from {} {target}'",
-            edits::list(path, &edits.theirs),
-            argument(&own)
-        ));
+        let target = format!("{} {}", path.argument(), argument(&host));
+        service.warn(
+            Problem::new(format!(
+                "{} changed on {host}, and the service keeps that version",
+                edits::list(path, &edits.theirs)
+            ))
+            .about(path)
+            .separated_by(". ")
+            .mention("To copy it to this folder, run", format!("skep volume sync {target}"))
+            .mention(
+                ". To replace it, run",
+                format!("skep volume sync --from {} {target}", argument(&own)),
+            ),
+        );
     }
 }

@@ -1,11 +1,12 @@
 //! Finds the nodes that have one volume or bind source of a service, and refuses to guess.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::volume::DataStamp;
-use skep_model::local_data::{contains, overlaps};
+use skep_model::problem::Problem;
 use skep_model::standby::explain_detached;
 use skep_model::task::TaskState;
-use skep_model::volume::{Claim, argument, describe, is_bind};
+use skep_model::volume::Claim;
 use skep_model::volume_copy::{LEVEL, Stamp};
 
 use super::place::Placement;
@@ -17,7 +18,7 @@ use crate::data::{has_started, local_data, sample_task};
 
 pub(super) struct Found<'a> {
     pub service: &'a Planned<'a>,
-    pub name: String,
+    pub name: DataName,
     /// The preferred node is first. Empty if there is no such data yet.
     pub nodes: Vec<NodeId>,
     /// A claim or a running service names the node. Otherwise the nodes have said what they have.
@@ -25,22 +26,22 @@ pub(super) struct Found<'a> {
 }
 
 impl Planner<'_> {
-    pub(super) fn find<'a>(&self, service: &'a Planned<'a>, name: String) -> Found<'a> {
+    pub(super) fn find<'a>(&self, service: &'a Planned<'a>, name: DataName) -> Found<'a> {
         let claimed = self.claimed_node(service, &name);
-        let used = claimed.or_else(|| is_bind(&name).then(|| self.node_of_user(service, &name))?);
+        let used = claimed.or_else(|| name.is_bind().then(|| self.node_of_user(service, &name))?);
         let nodes = used.map_or_else(|| self.unclaimed_copies(service, &name), |node| vec![node]);
         Found { service, name, nodes, is_in_use: used.is_some() }
     }
 
     /// The claim that the scheduler would follow, or else one that the constraints exclude, or that
     /// covers a parent directory.
-    fn claimed_node(&self, service: &Planned<'_>, name: &str) -> Option<NodeId> {
+    fn claimed_node(&self, service: &Planned<'_>, name: &DataName) -> Option<NodeId> {
         let followed = followed_claim(self.catalog, name, &service.new.task);
         if let Some(claim) = followed.filter(|claim| !self.is_void(name, claim)) {
             return Some(claim.node);
         }
-        let records = self.catalog.records(if is_bind(name) { "/" } else { name });
-        records.iter().filter(|(outer, _)| contains(outer, name)).find_map(|(outer, record)| {
+        let records = self.catalog.records(if name.is_bind() { "/" } else { name.as_str() });
+        records.iter().filter(|(outer, _)| outer.contains(name)).find_map(|(outer, record)| {
             let applies = |claim: &&Claim| {
                 let is_related =
                     outer == name || self.services.iter().any(|it| it.binds.contains(outer));
@@ -55,9 +56,9 @@ impl Planner<'_> {
     /// Whether a claim protects nothing: its task has not created the volume, or its service has
     /// left a path that is empty. A path that was in use must be empty on all nodes. The output of a
     /// finished `compose run` may also be gone. The claim on a path that its node has lost stays.
-    pub(super) fn is_void(&self, name: &str, claim: &Claim) -> bool {
+    pub(super) fn is_void(&self, name: &DataName, claim: &Claim) -> bool {
         let catalog = self.catalog;
-        if !is_bind(name) {
+        if !name.is_bind() {
             let is_absent = catalog.store.node(claim.node).is_some_and(|it| it.lacks_volume(name));
             return catalog.is_remote(claim.node, name)
                 || (claim.provisional.is_some() && is_absent);
@@ -77,7 +78,7 @@ impl Planner<'_> {
 
     /// Whether a node lacks the stamp of a claimed bind source, as after a boot from an old disk
     /// image. A stamp stays when the user empties or deletes the path, so only an accident loses it.
-    pub(super) fn has_lost_copy(&self, path: &str, node: NodeId) -> bool {
+    pub(super) fn has_lost_copy(&self, path: &DataName, node: NodeId) -> bool {
         let record = self.catalog.record(path);
         let Some(claimed) = record.copies.get(&node).filter(|copy| copy.stamp.id != 0) else {
             return false;
@@ -92,7 +93,7 @@ impl Planner<'_> {
     }
 
     /// The node on which a service of the stack uses a path without a claim.
-    fn node_of_user(&self, service: &Planned<'_>, path: &str) -> Option<NodeId> {
+    fn node_of_user(&self, service: &Planned<'_>, path: &DataName) -> Option<NodeId> {
         // `stack deploy` runs readers and replicas also on nodes that lack the files.
         let may_have_files = |node: &NodeId| {
             !service.kind().is_compose()
@@ -121,7 +122,7 @@ impl Planner<'_> {
 
     /// The nodes with content at a path. A node that does not respond counts if it has reported that
     /// tasks used the path there: a restore may have lost the claim.
-    fn copies_of_bind(&self, path: &str) -> Vec<NodeId> {
+    fn copies_of_bind(&self, path: &DataName) -> Vec<NodeId> {
         let catalog = self.catalog;
         let is_reported =
             |id| catalog.reported(id, path).is_some() && !catalog.record(path).is_released(id);
@@ -130,9 +131,9 @@ impl Planner<'_> {
         self.nodes().filter(has_copy).collect()
     }
 
-    fn unclaimed_copies(&self, service: &Planned<'_>, name: &str) -> Vec<NodeId> {
+    fn unclaimed_copies(&self, service: &Planned<'_>, name: &DataName) -> Vec<NodeId> {
         let mut nodes =
-            if is_bind(name) { self.copies_of_bind(name) } else { self.catalog.copies(name) };
+            if name.is_bind() { self.copies_of_bind(name) } else { self.catalog.copies(name) };
         nodes.retain(|id| {
             !self.catalog.is_remote(*id, name) && !self.is_foreign(service, name, *id)
         });
@@ -164,7 +165,7 @@ impl Planner<'_> {
         }
         // An empty directory on an admitted node is the user's choice to start without the data.
         let may_have_path =
-            |id: NodeId| is_bind(name) && self.status(name, id).is_none_or(|it| it.exists);
+            |id: NodeId| name.is_bind() && self.status(name, id).is_none_or(|it| it.exists);
         if service.eligible.iter().any(|id| nodes.contains(id) || may_have_path(*id)) {
             nodes.retain(|node| service.admits(*node));
         }
@@ -174,7 +175,7 @@ impl Planner<'_> {
 
     /// Whether the data on a node that the constraints exclude is that of another service, as when
     /// each of several services has `/srv/data` on a node of its own.
-    fn is_foreign(&self, service: &Planned<'_>, name: &str, node: NodeId) -> bool {
+    fn is_foreign(&self, service: &Planned<'_>, name: &DataName, node: NodeId) -> bool {
         let is_other = |Claim { service: other, node: claimed, .. }: &Claim| {
             let is_ours = other == service.new.name() || self.context.orphans.contains(other);
             *claimed == node && !is_ours && self.catalog.service(other).is_some()
@@ -193,14 +194,19 @@ impl Planner<'_> {
                 let host = self.catalog.node_name(node);
                 let has_original =
                     nodes.iter().any(|it| *it != node && self.has_content(name, *it));
-                match detached.iter().find(|it| overlaps(it, name)) {
-                    Some(copy) if !has_original => service.refuse(&explain_detached(copy, &host)),
-                    None if nodes.is_empty() && !detached.is_empty() => service.warn(&format!(
-                        "{} starts empty, and {host} has standby copies of {} from an earlier \
-                         swarm: to use those, deploy with the project's earlier name and folder",
-                        describe(name),
-                        detached.join(", ")
-                    )),
+                match detached.iter().find(|it| it.overlaps(name)) {
+                    Some(copy) if !has_original => service.refuse(explain_detached(copy, &host)),
+                    None if nodes.is_empty() && !detached.is_empty() => service.warn(
+                        Problem::new(format!(
+                            "{} starts empty, and {host} has standby copies of {} from an earlier \
+                             swarm: to use those, deploy with the project's earlier name and \
+                             folder",
+                            name.describe(),
+                            DataName::join(&detached, ", ")
+                        ))
+                        .about(name)
+                        .about_all(&detached),
+                    ),
                     Some(_) | None => {}
                 }
             }
@@ -224,14 +230,20 @@ impl Planner<'_> {
             };
             let nodes = Vec::from_iter(nodes.iter().copied().filter(|it| placement.admits(*it)));
             let has_choice =
-                nodes.len() > 1 && !is_bind(name) && self.catalog.has_level(LEVEL, &[]);
+                nodes.len() > 1 && !name.is_bind() && self.catalog.has_level(LEVEL, &[]);
             if chooses && has_choice && self.may_have_content(name) {
-                service.refuse(&format!(
-                    "volume {name:?} has copies on {}, and skep does not know which is current: \
-                     choose one with 'skep volume release --to NODE {}', which lists them first",
-                    self.catalog.node_names(&nodes),
-                    argument(name)
-                ));
+                service.refuse(
+                    Problem::new(format!(
+                        "volume {name:?} has copies on {}, and skep does not know which is current",
+                        self.catalog.node_names(&nodes)
+                    ))
+                    .about(name)
+                    .mention(
+                        "choose one with",
+                        format!("skep volume release --to NODE {}", name.argument()),
+                    )
+                    .advise(", which lists them first"),
+                );
             }
         }
         let Some(absent) = self.unmerged.iter().find(|it| placement.admits(**it)) else { return };
@@ -241,13 +253,20 @@ impl Planner<'_> {
             let of_slots = slots.flat_map(|slot| local_data(&new.spec, &sample_task(new, slot)));
             let mut names = service.data().into_iter().chain(of_slots.map(|it| it.name));
             if let Some(name) = names.find(|it| self.find(service, it.clone()).nodes.is_empty()) {
-                service.refuse(&format!(
-                    "{} would start empty, but may be on {}, which has not reconnected since the \
-                     cluster was recovered: start that node, exclude it with a constraint, or run \
-                     'skep node rm {absent}' if it is gone or was replaced",
-                    describe(&name),
-                    self.catalog.node_name(*absent)
-                ));
+                service.refuse(
+                    Problem::new(format!(
+                        "{} would start empty, but may be on {}, which has not reconnected since \
+                         the cluster was recovered",
+                        name.describe(),
+                        self.catalog.node_name(*absent)
+                    ))
+                    .about(&name)
+                    .mention(
+                        "start that node, exclude it with a constraint, or run",
+                        format!("skep node rm {absent}"),
+                    )
+                    .advise(" if it is gone or was replaced"),
+                );
             }
         }
     }

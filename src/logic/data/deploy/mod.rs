@@ -26,9 +26,11 @@ use std::cell::RefCell;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::DataStatus;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 use skep_model::service::ServiceSpec;
 
 use self::place::Placement;
@@ -40,7 +42,7 @@ use crate::allocator::subnets;
 pub type Statuses = BTreeMap<NodeId, DataStatus>;
 
 /// Asks the nodes about a name, and with `true` also for the version of its content.
-pub type Inspect<'a> = &'a dyn Fn(&str, bool) -> Statuses;
+pub type Inspect<'a> = &'a dyn Fn(&DataName, bool) -> Statuses;
 
 #[expect(missing_debug_implementations, reason = "it holds a closure")]
 pub struct Planner<'a> {
@@ -51,7 +53,7 @@ pub struct Planner<'a> {
     unmerged: Vec<NodeId>,
     inspect: Inspect<'a>,
     /// The nodes are asked once about each name, and only if a decision depends on it.
-    statuses: RefCell<BTreeMap<String, Statuses>>,
+    statuses: RefCell<BTreeMap<DataName, Statuses>>,
     context: DeployContext,
     services: Vec<Planned<'a>>,
     orphans: Vec<Definition<'a>>,
@@ -130,7 +132,7 @@ impl<'a> Planner<'a> {
 
     /// What a deploy would find about an update or a rollback of one service, as warnings.
     #[must_use]
-    pub fn update(mut self, spec: &ServiceSpec) -> Vec<String> {
+    pub fn update(mut self, spec: &ServiceSpec) -> Vec<Problem> {
         let mut service = Planned::new(self.catalog, 0, spec.clone(), MountContext::default());
         let mut binds = DataLabels::read(&spec.labels).binds;
         binds.retain(|path| service.new.mounts(path));
@@ -140,9 +142,17 @@ impl<'a> Planner<'a> {
         self.check_changes(&self.services[0]);
         self.check_writers(&self.services[0]);
         let (name, result) = (&spec.name, self.services[0].result.take());
-        let findings = result.errors.into_iter().chain(result.warnings);
-        let undo = format!("'skep service rollback {name}' undoes the change");
-        findings.map(|finding| format!("service {name}: {finding}. {undo}")).collect()
+        let warning = |text: &String| {
+            result
+                .details
+                .of(text)
+                .prefixed(format!("service {name}: "))
+                .about(name)
+                .next_remedy(". ")
+                .mention("", format!("skep service rollback {name}"))
+                .advise(" undoes the change")
+        };
+        result.errors.iter().chain(&result.warnings).map(warning).collect()
     }
 
     /// A route in the requested subnet, or an address that its node cannot release.
@@ -159,16 +169,13 @@ impl<'a> Planner<'a> {
     }
 
     /// `None` if the node could not be asked.
-    fn status(&self, name: &str, node: NodeId) -> Option<DataStatus> {
+    fn status(&self, name: &DataName, node: NodeId) -> Option<DataStatus> {
         let mut all = self.statuses.borrow_mut();
-        all.entry(name.to_owned())
-            .or_insert_with(|| (self.inspect)(name, false))
-            .get(&node)
-            .cloned()
+        all.entry(name.clone()).or_insert_with(|| (self.inspect)(name, false)).get(&node).cloned()
     }
 
     /// The responses of the nodes that the service's constraints admit.
-    fn statuses_for(&self, service: &Planned<'_>, name: &str) -> Vec<DataStatus> {
+    fn statuses_for(&self, service: &Planned<'_>, name: &DataName) -> Vec<DataStatus> {
         service.eligible.iter().filter_map(|node| self.status(name, *node)).collect()
     }
 
@@ -178,22 +185,22 @@ impl<'a> Planner<'a> {
         [self.local].into_iter().chain(others)
     }
 
-    fn has_content(&self, name: &str, node: NodeId) -> bool {
+    fn has_content(&self, name: &DataName, node: NodeId) -> bool {
         self.status(name, node).is_some_and(|it| it.has_content)
     }
 
-    fn nodes_with_content(&self, path: &str) -> Vec<NodeId> {
+    fn nodes_with_content(&self, path: &DataName) -> Vec<NodeId> {
         self.nodes().filter(|node| self.has_content(path, *node)).collect()
     }
 
     /// The nodes that have a claim on a name, or report it.
-    fn holders(&self, name: &str) -> Vec<NodeId> {
+    fn holders(&self, name: &DataName) -> Vec<NodeId> {
         let reported = self.nodes().filter(|node| self.catalog.reported(*node, name).is_some());
         self.catalog.record(name).claims.iter().map(|it| it.node).chain(reported).collect()
     }
 
     /// Whether the data has a copy that is not known to be empty.
-    fn may_have_content(&self, name: &str) -> bool {
+    fn may_have_content(&self, name: &DataName) -> bool {
         self.holders(name).iter().any(|id| self.status(name, *id).is_none_or(|it| it.has_content))
     }
 }

@@ -1,8 +1,8 @@
 //! Reports mounts that will not have the data that the user expects.
 
+use skep_model::data_name::DataName;
 use skep_model::host_path::{is_file_name, may_hold_data};
-use skep_model::local_data::contains;
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::LEVEL;
 
 use super::Planner;
@@ -11,26 +11,31 @@ use super::service::{Planned, Source};
 impl Planner<'_> {
     pub(super) fn check_mounts(&self, service: &Planned<'_>) {
         if service.eligible.is_empty() {
-            return service.warn("no node satisfies the constraints, so the service will wait");
+            return service
+                .warn("no node satisfies the constraints, so the service will wait".into());
         }
         service.new.volumes().iter().for_each(|name| self.check_volume(service, name));
         for source @ Source { name, target, mount } in &service.new.sources() {
-            if is_bind(name) {
+            if name.is_bind() {
                 self.check_bind(service, source);
             } else if let Some(path) =
-                service.context.image_volumes.iter().find(|it| contains(target, it))
+                service.context.image_volumes.iter().find(|it| is_inside(it, target))
                 && !mount.keeps_image_path()
             {
-                service.warn(&format!(
-                    "the image declares {path} as a volume, so that data is kept in a volume of its \
-                     own and not in {name}: to have it in {name}, mount that at exactly {path}"
-                ));
+                service.warn(
+                    Problem::new(format!(
+                        "the image declares {path} as a volume, so that data is kept in a volume \
+                         of its own and not in {name}: to have it in {name}, mount that at \
+                         exactly {path}"
+                    ))
+                    .about(name),
+                );
             }
         }
     }
 
     /// A node creates an empty volume if it lacks one.
-    fn check_volume(&self, service: &Planned<'_>, name: &String) {
+    fn check_volume(&self, service: &Planned<'_>, name: &DataName) {
         let (holders, may_spread) = (self.holders(name), !service.runs_on_one_node());
         let lacking =
             Vec::from_iter(service.eligible.iter().copied().filter(|it| !holders.contains(it)));
@@ -40,13 +45,17 @@ impl Planner<'_> {
             let (host, nodes) =
                 (self.catalog.node_name(*holder), self.catalog.node_names(&lacking));
             if lacking == service.eligible {
-                service.refuse(&format!(
-                    "volume {name} is on {host}, but the service must run on {nodes}: change the \
-                     constraints, or first {}",
-                    self.catalog.relocation(name, *holder, None)
-                ));
+                let problem = Problem::new(format!(
+                    "volume {name} is on {host}, but the service must run on {nodes}"
+                ))
+                .about(name);
+                let relocation = self.catalog.relocation(name, *holder, None);
+                service.refuse(relocation.mention(problem, "change the constraints, or first "));
             } else if may_spread && !lacking.is_empty() {
-                service.warn(&format!("tasks on {nodes} will get an empty volume {name}"));
+                service.warn(
+                    Problem::new(format!("tasks on {nodes} will get an empty volume {name}"))
+                        .about(name),
+                );
             }
         }
         let mut others =
@@ -56,11 +65,15 @@ impl Planner<'_> {
             && service.new.count().is_some()
             && let Some(other) = others.find(|other| other.volumes().contains(name))
         {
-            service.warn(&format!(
-                "each node has its own volume {name}, so replicas on different nodes do not share it \
-                 with {}: constrain both to one node, or use NFS",
-                other.name()
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "each node has its own volume {name}, so replicas on different nodes do not \
+                     share it with {}: constrain both to one node, or use NFS",
+                    other.name()
+                ))
+                .about(name)
+                .about(other.name()),
+            );
         }
     }
 
@@ -70,13 +83,17 @@ impl Planner<'_> {
         let is_delivered = || service.is_relative(path) && self.has_content(path, self.local);
         if is_new
             && mount.create_source
-            && is_file_name(path)
+            && is_file_name(path.as_str())
             && self.starts_empty(service, source)
             && !is_delivered()
         {
-            service.warn(&format!(
-                "{path} does not exist and will be created as a directory: if it is a file, create it first"
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "{path} does not exist and will be created as a directory: if it is a file, \
+                     create it first"
+                ))
+                .about(path),
+            );
         }
         let has_claims =
             self.catalog.has_level(LEVEL, &[]) || !service.result.borrow().pin.is_empty();
@@ -85,18 +102,31 @@ impl Planner<'_> {
             && !(has_claims && service.binds.contains(path))
             && !(service.context.shared_binds || service.is_relative(path))
             && mount.driver_options.is_empty()
-            && may_hold_data(path)
+            && may_hold_data(path.as_str())
             && self.is_local_data(service, path);
         if is_left_behind && !mount.read_only {
-            service.warn(&format!(
-                "the service writes to {path} on whichever node runs it, and leaves that data behind \
-                 when it moves: use a named volume, or add a constraint under deploy.placement"
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "the service writes to {path} on whichever node runs it, and leaves that data \
+                     behind when it moves: use a named volume, or add a constraint under \
+                     deploy.placement"
+                ))
+                .about(path),
+            );
         } else if is_left_behind && mount.create_source {
-            service.warn(&format!(
-                "the service reads {path} on whichever node runs it, and gets an empty directory \
-                 where that is missing: use a config or a relative path, or add a constraint"
-            ));
+            service.warn(
+                Problem::new(format!(
+                    "the service reads {path} on whichever node runs it, and gets an empty \
+                     directory where that is missing: use a config or a relative path, or add a \
+                     constraint"
+                ))
+                .about(path),
+            );
         }
     }
+}
+
+/// Whether a path in the container is `directory`, or is below it.
+fn is_inside(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }

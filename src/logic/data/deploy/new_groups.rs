@@ -12,7 +12,6 @@ use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::HOST_GATEWAY;
-use skep_model::volume::is_bind;
 use skep_model::volume_copy::BIND_LEVEL;
 
 use super::Planner;
@@ -35,7 +34,7 @@ impl Placement<'_> {
                 || (has_path && !service.context.shared_binds)
         };
         let is_new = self.members.iter().all(|it| it.old.is_none() && it.runs_on_one_node());
-        let has_bind = self.found.iter().any(|it| is_bind(&it.name));
+        let has_bind = self.found.iter().any(|it| it.name.is_bind());
         self.found.iter().any(|it| it.service.is_relative(&it.name))
             || self.members[0].kind().is_standalone()
             || (self.members[0].kind().is_compose()
@@ -97,7 +96,7 @@ impl Planner<'_> {
             let paths = placement
                 .found
                 .iter()
-                .filter(|it| is_bind(&it.name) && !it.service.is_relative(&it.name));
+                .filter(|it| it.name.is_bind() && !it.service.is_relative(&it.name));
             paths
                 .filter(|path| self.status(&path.name, node).is_some_and(|status| status.exists))
                 .count()
@@ -106,7 +105,7 @@ impl Planner<'_> {
             placement.refers_to_host(),
             self.nodes().any(|it| placement.admits(it) && count_prepared(it) > 0),
         );
-        let has_bind = placement.found.iter().any(|it| is_bind(&it.name));
+        let has_bind = placement.found.iter().any(|it| it.name.is_bind());
         // Without a bind to claim, the choice needs a leader that knows its label.
         let has_effect = has_bind || self.catalog.has_level(BIND_LEVEL, &[]);
         let nodes = self

@@ -2,8 +2,9 @@
 //! on binds. The first deploy at their feature level removes the pins, except from global services.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::LEVEL;
 
 use super::Planner;
@@ -22,9 +23,9 @@ impl Planner<'_> {
             Some(group).filter(|_| !self.catalog.has_level(LEVEL, &[]))?;
         let previous = members.iter().find_map(|it| of(it.old.as_ref()?));
         let previous = previous.filter(|node| !found.is_empty() && group.admits(*node));
-        let is_common = |name: &String| members.iter().all(|it| it.new.volumes().contains(name));
+        let is_common = |name: &DataName| members.iter().all(|it| it.new.volumes().contains(name));
         let drifts = members.len() > 1 && !found.iter().any(|it| is_common(&it.name));
-        let is_needed = drifts || previous.is_some() || found.iter().any(|it| is_bind(&it.name));
+        let is_needed = drifts || previous.is_some() || found.iter().any(|it| it.name.is_bind());
         let usable = self.nodes().filter(|node| drifts && group.admits(*node));
         let any = usable.min_by_key(|node| !self.catalog.accepts_tasks(*node));
         nodes.first().copied().filter(|_| is_needed).or(previous).or(any)
@@ -37,17 +38,27 @@ impl Planner<'_> {
             return;
         };
         match service.old.as_ref().and_then(of) {
-            Some(node) if service.admits(node) => service.result.borrow_mut().pin = node.to_string(),
-            Some(node) => service.refuse(&format!(
-                "the service is pinned to its files on {}, where it can no longer run: copy the files \
-                 and run 'skep service rm {}' first",
-                self.catalog.node_name(node),
-                service.new.name()
-            )),
-            None => service.warn(&format!(
-                "a global service mounts {path} of each node, not this node's files: use a config, or \
-                 copy the files to every node and set x-skep.shared_binds"
-            )),
+            Some(node) if service.admits(node) => {
+                service.result.borrow_mut().pin = node.to_string()
+            }
+            Some(node) => service.refuse(
+                Problem::new(format!(
+                    "the service is pinned to its files on {}, where it can no longer run",
+                    self.catalog.node_name(node)
+                ))
+                .mention(
+                    "copy the files and run",
+                    format!("skep service rm {}", service.new.name()),
+                )
+                .advise(" first"),
+            ),
+            None => service.warn(
+                Problem::new(format!(
+                    "a global service mounts {path} of each node, not this node's files: use a \
+                     config, or copy the files to every node and set x-skep.shared_binds"
+                ))
+                .about(path),
+            ),
         }
     }
 }

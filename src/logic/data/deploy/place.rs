@@ -1,13 +1,13 @@
 //! Finds the node of each group, or refuses the deploy if no node has all of its data.
 
 use skep_base::collections::BTreeSet;
-use skep_base::escape;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
+use skep_model::problem::Problem;
 use skep_model::task::Task;
-use skep_model::volume::{argument, describe, is_bind};
 use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
 
 use super::Planner;
@@ -55,16 +55,17 @@ impl Planner<'_> {
     }
 
     fn label_group(&self, members: &[&Planned<'_>]) {
-        let sorted = |list: fn(&Planned<'_>) -> Vec<String>| {
-            let all = members.iter().filter(|_| members.len() > 1).flat_map(|it| list(it));
-            Vec::from_iter(BTreeSet::from_iter(all))
-        };
+        let mut group = BTreeSet::new();
+        let mut constraints = BTreeSet::new();
+        for member in members.iter().filter(|_| members.len() > 1) {
+            group.extend(member.shared_names());
+            constraints.extend(&member.new.task.spec.placement.constraints);
+        }
         for service in members.iter().filter(|_| self.catalog.has_level(LEVEL, &[])) {
-            let constraints = sorted(|it| it.new.task.spec.placement.constraints.clone());
             DataLabels {
                 binds: service.binds.clone(),
-                group: sorted(|it| it.shared_names()),
-                constraints,
+                group: group.iter().cloned().collect(),
+                constraints: constraints.iter().copied().cloned().collect(),
             }
             .write(&mut service.result.borrow_mut().labels);
         }
@@ -72,7 +73,7 @@ impl Planner<'_> {
 
     /// Whether constraints or claims keep the members apart, which is then reported.
     fn is_separated(&self, members: &[&Planned<'_>]) -> bool {
-        let is_claimed_apart = |name: String| {
+        let is_claimed_apart = |name: DataName| {
             let existing = members.iter().flat_map(|it| &it.old);
             let claims = existing.filter_map(|old| own_claim(self.catalog, &name, &old.task));
             BTreeSet::from_iter(claims.map(|claim| claim.node)).len() > 1
@@ -88,12 +89,17 @@ impl Planner<'_> {
             .find(|it| it.eligible.is_empty() && it.new.task.spec.sharing().is_used())
         {
             Some(stuck) => stuck.refuse(
-                "no node suits all services that share its namespaces: change their constraints",
+                "no node suits all services that share its namespaces: change their constraints"
+                    .into(),
             ),
-            None => members[0].warn(&format!(
-                "{} share volumes or binds, but no node suits them all; each node has its own copy",
-                Vec::from_iter(members.iter().map(|it| it.new.name())).join(", ")
-            )),
+            None => members[0].warn(
+                Problem::new(format!(
+                    "{} share volumes or binds, but no node suits them all; each node has its own \
+                     copy",
+                    Vec::from_iter(members.iter().map(|it| it.new.name())).join(", ")
+                ))
+                .about_all(members.iter().map(|member| member.new.name())),
+            ),
         }
         true
     }
@@ -123,36 +129,40 @@ impl Planner<'_> {
             common.retain(|node| nodes.contains(node) && is_admitted(node));
             if common.is_empty() {
                 match nodes.iter().find(|node| is_admitted(node)) {
-                    Some(node) => {
-                        service.refuse(&self.split([(located[0], first), (found, *node)]))
-                    }
+                    Some(node) => service.refuse(self.split([(located[0], first), (found, *node)])),
                     None => self.refuse_excluded(found, &placement),
                 }
                 break;
             }
         }
         if let Some((owner, node)) = self.outside_owner(members) {
-            let subject = format!(
+            let subject = Problem::new(format!(
                 "service {owner}, whose network it joins, is on {}",
                 self.catalog.node_name(node)
-            );
+            ))
+            .about(owner);
             match located.iter().find(|it| !it.nodes.contains(&node)) {
                 _ if !placement.admits(node) => {
-                    members[0].refuse(&format!("{subject}: change the constraints of one of them"))
+                    members[0].refuse(subject.suffixed(": change the constraints of one of them"));
                 }
-                Some(Found { service, name, nodes, .. }) => service.refuse(&format!(
-                    "{subject}, but {} is on {host}: deploy {owner} with 'deploy: {{placement: \
-                     {{constraints: [node.hostname=={host}]}}}}', or {}",
-                    describe(name),
-                    self.catalog.relocation(name, nodes[0], Some(node)),
-                    host = self.catalog.node_name(nodes[0]),
-                )),
+                Some(Found { service, name, nodes, .. }) => {
+                    let host = self.catalog.node_name(nodes[0]);
+                    let problem = subject
+                        .suffixed(&format!(", but {} is on {host}", name.describe()))
+                        .about(name);
+                    let lead = format!(
+                        "deploy {owner} with 'deploy: {{placement: {{constraints: \
+                         [node.hostname=={host}]}}}}', or "
+                    );
+                    let relocation = self.catalog.relocation(name, nodes[0], Some(node));
+                    service.refuse(relocation.mention(problem, &lead));
+                }
                 None if placement.found.is_empty() => {}
                 None => common = vec![node],
             }
         }
         // The scheduler chooses among the copies of volumes, but does not see the content of binds.
-        common.truncate(if placement.found.iter().any(|it| is_bind(&it.name)) {
+        common.truncate(if placement.found.iter().any(|it| it.name.is_bind()) {
             1
         } else {
             usize::MAX
@@ -173,34 +183,41 @@ impl Planner<'_> {
     }
 
     /// The refusal for data on two nodes. It names the data that is easier to move.
-    fn split(&self, mut pair: [(&Found<'_>, NodeId); 2]) -> String {
+    fn split(&self, mut pair: [(&Found<'_>, NodeId); 2]) -> Problem {
         pair.sort_by_key(|(it, node)| {
             (
                 !self.catalog.is_gone(*node),
-                is_bind(&it.name) && !it.is_in_use,
-                is_bind(&it.name),
+                it.name.is_bind() && !it.is_in_use,
+                it.name.is_bind(),
                 it.is_in_use,
             )
         });
         let [(moved, from), (other, to)] = pair;
         let is_pinned = moved.service.old.as_ref().and_then(super::pins::of).is_some();
-        let archive = (moved.service.kind().is_standalone() && !is_bind(&moved.name)).then(|| {
-            format!(
-                ". To back the volume up where it is, run 'skep volume export {0} -o {0}.tar'; \
-                 'skep volume import' restores it",
-                moved.name
-            )
-        });
-        format!(
-            "{} is on {} and {} on {}, but they must be on one node: first {}{}{}",
-            describe(&moved.name),
+        let problem = Problem::new(format!(
+            "{} is on {} and {} on {}, but they must be on one node",
+            moved.name.describe(),
             self.catalog.node_name(from),
-            describe(&other.name),
-            self.catalog.node_name(to),
-            if is_pinned { "deploy the previous file once to remove its pins, then " } else { "" },
-            self.catalog.relocation(&moved.name, from, Some(to)),
-            archive.unwrap_or_default()
-        )
+            other.name.describe(),
+            self.catalog.node_name(to)
+        ))
+        .about(&moved.name)
+        .about(&other.name);
+        let lead = if is_pinned {
+            "first deploy the previous file once to remove its pins, then "
+        } else {
+            "first "
+        };
+        let relocation = self.catalog.relocation(&moved.name, from, Some(to));
+        if !moved.service.kind().is_standalone() || moved.name.is_bind() {
+            return relocation.prescribe(problem, lead);
+        }
+        let export = format!("skep volume export {0} -o {0}.tar", moved.name);
+        relocation
+            .mention(problem, lead)
+            .mention(". To back the volume up where it is, run", export)
+            .mention(";", "skep volume import")
+            .advise(" restores it")
     }
 
     /// Refuses data on a node that the constraints of a member exclude.
@@ -208,7 +225,7 @@ impl Planner<'_> {
         let (catalog, name, from) = (self.catalog, &found.name, found.nodes[0]);
         let mut members = [found.service].into_iter().chain(placement.members.iter().copied());
         let member = members.find(|it| !it.admits(from)).unwrap_or(found.service);
-        let problem = match catalog.store.node(from) {
+        let state = match catalog.store.node(from) {
             None => "was removed".to_owned(),
             Some(_) => format!("the constraints of {} exclude", member.new.name()),
         };
@@ -219,23 +236,25 @@ impl Planner<'_> {
         } else {
             ""
         };
-        let remedy = catalog.relocation(name, from, self.nodes().find(|it| placement.admits(*it)));
+        let to = self.nodes().find(|it| placement.admits(*it));
         let host = catalog.node_name(from);
-        let empty = match (catalog.record(name).is_claimed_on(from), is_bind(name)) {
-            (true, false) => {
-                format!("scale its services to zero and run 'skep volume release {name}'")
+        let cause = Problem::new(format!("{} is on {host}, which {state}", name.describe()))
+            .about(name)
+            .about(member.new.name());
+        let problem = catalog
+            .relocation(name, from, to)
+            .mention(cause, first)
+            .advise(", and deploy again. To start empty, ");
+        let release = format!("skep volume release {}", name.argument());
+        member.refuse(match (catalog.record(name).is_claimed_on(from), name.is_bind()) {
+            (true, false) => problem.mention("scale its services to zero and run", release),
+            (true, true) => problem
+                .mention("create the path there, scale its services to zero and run", release),
+            (false, true) => problem.advise("create the path there"),
+            (false, false) => {
+                problem.mention("run", format!("skep volume rm --node {host} {name}"))
             }
-            (true, true) => format!(
-                "create the path there, scale its services to zero and run 'skep volume release {}'",
-                argument(name)
-            ),
-            (false, true) => "create the path there".to_owned(),
-            (false, false) => format!("run 'skep volume rm --node {host} {name}'"),
-        };
-        member.refuse(&format!(
-            "{} is on {host}, which {problem}: {first}{remedy}, and deploy again. To start empty, {empty}",
-            describe(name)
-        ));
+        });
     }
 
     /// Checks that a node can run these groups. The stack's tasks may all be replaced.
@@ -243,7 +262,7 @@ impl Planner<'_> {
         &self,
         node: NodeId,
         groups: &mut dyn Iterator<Item = &Placement<'_>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Problem> {
         let members = Vec::from_iter(groups.flat_map(|it| &it.members).map(|it| it.member()));
         let is_ours = |task: &Task| {
             let mut old = self.services.iter().flat_map(|it| &it.old).chain(&self.orphans);
@@ -260,17 +279,25 @@ impl Planner<'_> {
             for Found { service, name, .. } in placement.found.iter().filter(|it| it.is_in_use) {
                 let wait = catalog.is_gone(node).then(|| {
                     let state = if catalog.is_down(node) { "is down" } else { "was removed" };
-                    format!(
-                        "{} is on {}, which {state}, so the service will wait. If that node does not return, {}",
-                        describe(name),
-                        catalog.node_name(node),
-                        catalog.relocation(name, node, None)
-                    )
+                    let problem = Problem::new(format!(
+                        "{} is on {}, which {state}, so the service will wait",
+                        name.describe(),
+                        catalog.node_name(node)
+                    ))
+                    .about(name)
+                    .separated_by(". ");
+                    catalog
+                        .relocation(name, node, None)
+                        .prescribe(problem, "If that node does not return, ")
                 });
-                wait.or_else(|| catalog.problem(name, node)).inspect(|it| service.warn(it));
+                if let Some(problem) = wait.or_else(|| catalog.problem(name, node)) {
+                    service.warn(problem);
+                }
             }
             let unfit = self.check_node(node, &mut [placement].into_iter()).err();
-            unfit.filter(|_| !catalog.is_gone(node)).inspect(|it| placement.members[0].warn(it));
+            if let Some(problem) = unfit.filter(|_| !catalog.is_gone(node)) {
+                placement.members[0].warn(problem);
+            }
         }
         let is_free = nodes.is_empty() || placement.is_chosen;
         let allowed = |node: &NodeId| placement.admits(*node) && (is_free || nodes.contains(node));
@@ -296,30 +323,31 @@ impl Planner<'_> {
                 .any(|it| !it.is_in_use && std::ptr::eq(it.service, *service))
                 || (service.old.is_none() && service.data().is_empty());
             let is_news = is_new && service.eligible.len() > 1 && !placement.follows;
-            result.note = self.note(service, &nodes).filter(|_| is_news).unwrap_or_default();
+            let note = self.note(service, &nodes).filter(|_| is_news);
+            result.note = result.details.record(note.unwrap_or_default());
         }
     }
 
     /// Says which data a service keeps, and where.
-    fn note(&self, service: &Planned<'_>, nodes: &[NodeId]) -> Option<String> {
+    fn note(&self, service: &Planned<'_>, nodes: &[NodeId]) -> Option<Problem> {
         let (sources, mut data) = (service.new.sources(), service.data());
-        data.retain(|it| !is_bind(it) || !nodes.is_empty() || self.catalog.has_level(LEVEL, &[]));
+        data.retain(|it| !it.is_bind() || !nodes.is_empty() || self.catalog.has_level(LEVEL, &[]));
+        let mut image_paths = Vec::new();
         for source in sources.iter().filter(|source| source.mount.keeps_image_path()) {
             if data.extract_if(.., |name| *name == source.name).count() > 0 {
-                data.insert(
-                    data.partition_point(|it| !is_bind(it)),
-                    format!("the image's {}", source.target),
-                );
+                image_paths.push(format!("the image's {}", source.target));
             }
         }
         // The CLI shortens the name to its key in the file, which may be any word.
-        let is_volume = |name: &&mut String| {
-            service.kind().is_compose() && !is_bind(name) && !name.contains(' ')
-        };
-        data.iter_mut().filter(is_volume).for_each(|name| name.insert_str(0, "volume "));
+        let prefix = if service.kind().is_compose() { "volume " } else { "" };
+        let volumes = data.iter().filter(|name| !name.is_bind());
+        let binds = data.iter().filter(|name| name.is_bind());
+        let mut items = Vec::from_iter(volumes.map(|name| format!("{prefix}{name}")));
+        items.extend(image_paths);
+        items.extend(binds.map(DataName::to_string));
         let hosts =
             Vec::from_iter(nodes.iter().map(|node| self.catalog.node_name(*node))).join(" or ");
-        let text = match (data.join(", "), nodes) {
+        let text = match (items.join(", "), nodes) {
             _ if service.context.is_skipped || service.kind().is_one_off() => return None,
             (data, [_, ..]) if data.is_empty() && service.old.is_none() => {
                 format!("starts on {hosts}")
@@ -328,6 +356,12 @@ impl Planner<'_> {
             (data, []) => format!("keeps {data} on the node where it first starts"),
             (data, _) => format!("keeps {data} on {hosts}"),
         };
-        Some(escape::single_line(&format!("Service {} {text}", service.new.name())).into_owned())
+        let name = service.new.name();
+        Some(
+            Problem::new(format!("Service {name} {text}"))
+                .about(name)
+                .about_all(data)
+                .single_line(),
+        )
     }
 }

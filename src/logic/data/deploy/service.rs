@@ -4,13 +4,14 @@ use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 
 use skep_base::collections::BTreeSet;
-use skep_base::escape;
 use skep_base::id::{NodeId, ServiceId};
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{MountContext, ServiceDataPlan};
 use skep_model::host_path::{is_configuration_file, may_hold_data};
 use skep_model::kind::ServiceKind;
 use skep_model::label::Label;
 use skep_model::local_data::DataLabels;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
 use skep_model::task::Task;
@@ -30,7 +31,7 @@ pub(super) struct Definition<'a> {
 
 /// A volume or host path that the first replica mounts.
 pub(super) struct Source<'a> {
-    pub name: String,
+    pub name: DataName,
     pub target: String,
     pub mount: &'a Mount,
 }
@@ -87,13 +88,13 @@ impl<'a> Definition<'a> {
         self.sources().into_iter().find(|source| source.target == target)
     }
 
-    pub(super) fn mounts(&self, name: &str) -> bool {
-        self.sources().iter().any(|source| source.name == name)
+    pub(super) fn mounts(&self, name: &DataName) -> bool {
+        self.sources().iter().any(|source| source.name == *name)
     }
 
     /// Whether the labels claim this host path.
-    pub(super) fn lists(&self, path: &str) -> bool {
-        DataLabels::read(&self.spec().labels).binds.iter().any(|it| it == path)
+    pub(super) fn lists(&self, path: &DataName) -> bool {
+        DataLabels::read(&self.spec().labels).binds.contains(path)
     }
 
     /// The volumes and host paths in which its tasks can change data, wherever those are stored.
@@ -101,8 +102,8 @@ impl<'a> Definition<'a> {
     pub(super) fn written_data(
         &self,
         catalog: &Catalog<'_>,
-        is_file: &dyn Fn(&str) -> bool,
-    ) -> Vec<String> {
+        is_file: &dyn Fn(&DataName) -> bool,
+    ) -> Vec<DataName> {
         let mut names = BTreeSet::new();
         for slot in all_slots(catalog, &self.service) {
             let task = image_volumes::next_task(catalog, &self.service, slot);
@@ -111,19 +112,19 @@ impl<'a> Definition<'a> {
         }
         let mounts = self.task.spec.container.mounts.iter();
         let binds = mounts.filter(|it| !it.read_only && it.driver_options.is_empty());
-        let paths = binds.filter_map(Mount::host_path).filter(|it| may_hold_data(it));
+        let paths = binds.filter_map(Mount::host_path).filter(|it| may_hold_data(it.as_str()));
         names
             .into_iter()
-            .chain(paths.filter(|it| !(is_configuration_file(it) && is_file(it))))
+            .chain(paths.filter(|it| !(is_configuration_file(it.as_str()) && is_file(it))))
             .collect()
     }
 
     /// The volumes on a node's disk that all replicas mount.
-    pub(super) fn volumes(&self) -> BTreeSet<String> {
+    pub(super) fn volumes(&self) -> BTreeSet<DataName> {
         self.common_volumes(&|mount| mount.pins(SINGLE))
     }
 
-    fn common_volumes(&self, selects: &dyn Fn(&NamedMount<'_>) -> bool) -> BTreeSet<String> {
+    fn common_volumes(&self, selects: &dyn Fn(&NamedMount<'_>) -> bool) -> BTreeSet<DataName> {
         let is_common = |it: &NamedMount<'_>| {
             self.is_single() || !(it.is_per_slot() || it.mount.keeps_image_path())
         };
@@ -144,11 +145,11 @@ impl Source<'_> {
 }
 
 /// The source of a bind, or the device of a volume with `o=bind`, unless it is a template.
-fn bind_path(mount: &Mount) -> Option<String> {
+fn bind_path(mount: &Mount) -> Option<DataName> {
     let mut options = mount.driver_options.get("o").into_iter().flat_map(|it| it.split(','));
     let is_bind =
         mount.driver_options.is_empty() || options.any(|it| matches!(it, "bind" | "rbind"));
-    mount.host_path().filter(|path| is_bind && !path.contains("{{"))
+    mount.host_path().filter(|path| is_bind && !path.as_str().contains("{{"))
 }
 
 /// A service of the file.
@@ -159,7 +160,7 @@ pub(super) struct Planned<'a> {
     /// The nodes that satisfy its constraints.
     pub eligible: Vec<NodeId>,
     /// The host paths that it claims, sorted.
-    pub binds: Vec<String>,
+    pub binds: Vec<DataName>,
     pub result: RefCell<ServiceDataPlan>,
     /// The deploy changes neither the service nor its data, so no problem of it refuses the deploy.
     pub is_bystander: Cell<bool>,
@@ -201,7 +202,7 @@ impl<'a> Planned<'a> {
     }
 
     /// Also labels the new definition, so that the rules see its binds.
-    pub(super) fn set_binds(&mut self, binds: Vec<String>) {
+    pub(super) fn set_binds(&mut self, binds: Vec<DataName>) {
         self.binds.clone_from(&binds);
         let labels = DataLabels { binds, group: self.shared_names(), constraints: Vec::new() };
         labels.write(&mut self.new.service.to_mut().spec.labels);
@@ -216,13 +217,13 @@ impl<'a> Planned<'a> {
     }
 
     /// The volumes and binds that decide its node.
-    pub(super) fn data(&self) -> Vec<String> {
+    pub(super) fn data(&self) -> Vec<DataName> {
         let volumes = self.new.volumes().into_iter().filter(|_| self.runs_on_one_node());
         volumes.chain(self.binds.clone()).collect()
     }
 
     /// What its spec names, and other services can share only on its node.
-    pub(super) fn shared_names(&self) -> Vec<String> {
+    pub(super) fn shared_names(&self) -> Vec<DataName> {
         let volumes = self.new.common_volumes(&|it| {
             (it.pins(SINGLE) || it.is_shared_tmpfs(SINGLE)) && !it.mount.keeps_image_path()
         });
@@ -230,7 +231,7 @@ impl<'a> Planned<'a> {
             (self.new.spec(), volumes.into_iter().filter(|_| self.runs_on_one_node()));
         volumes
             .chain(self.binds.clone())
-            .chain(spec.task.sharing().group_names(&spec.name))
+            .chain(spec.task.sharing().group_names(&spec.name).map(DataName::new))
             .collect()
     }
 
@@ -243,8 +244,8 @@ impl<'a> Planned<'a> {
     }
 
     /// Whether the file names this host path relative to the project or the home directory.
-    pub(super) fn is_relative(&self, path: &str) -> bool {
-        self.context.relative_paths.iter().any(|it| clean_path(it) == path)
+    pub(super) fn is_relative(&self, path: &DataName) -> bool {
+        self.context.relative_paths.iter().any(|it| clean_path(it.as_str()) == path.as_str())
     }
 
     pub(super) fn kind(&self) -> ServiceKind {
@@ -252,19 +253,22 @@ impl<'a> Planned<'a> {
     }
 
     /// Refuses the deploy. Only the first cause is reported, because it often explains the others.
-    pub(super) fn refuse(&self, message: &str) {
-        let errors = &mut self.result.borrow_mut().errors;
-        errors.extend(
-            (errors.is_empty() && !self.is_bystander.get())
-                .then(|| escape::single_line(message).into_owned()),
-        );
+    pub(super) fn refuse(&self, problem: Problem) {
+        let mut result = self.result.borrow_mut();
+        if result.errors.is_empty() && !self.is_bystander.get() {
+            let text = result.details.record(problem.single_line());
+            result.errors.push(text);
+        }
     }
 
-    pub(super) fn warn(&self, message: &str) {
-        let (mut result, message) =
-            (self.result.borrow_mut(), escape::single_line(message).into_owned());
-        if result.errors.is_empty() && !result.warnings.contains(&message) {
-            result.warnings.push(message);
+    pub(super) fn warn(&self, problem: Problem) {
+        let mut result = self.result.borrow_mut();
+        if !result.errors.is_empty() {
+            return;
+        }
+        let text = result.details.record(problem.single_line());
+        if !result.warnings.contains(&text) {
+            result.warnings.push(text);
         }
     }
 }

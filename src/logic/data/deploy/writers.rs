@@ -6,13 +6,14 @@
 //! absolute bind beside separate data, such as a common download directory, and for `skep run`.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::image::reference::Reference;
 use skep_model::label;
-use skep_model::local_data::{overlaps, parse_volume_name};
+use skep_model::local_data::parse_volume_name;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, ServiceSpec};
-use skep_model::volume::{describe, is_bind};
 
 use super::service::{Definition, Planned, Source};
 use super::{Planner, pins};
@@ -25,9 +26,11 @@ impl Planner<'_> {
             return;
         }
         for orphan in &self.orphans {
-            let message =
+            let problem =
                 self.left_behind(service, orphan).or_else(|| self.second_writer(service, orphan));
-            message.inspect(|it| service.refuse(it));
+            if let Some(problem) = problem {
+                service.refuse(problem);
+            }
         }
         self.check_removed_services(service);
         let spec = service.new.spec();
@@ -45,7 +48,7 @@ impl Planner<'_> {
         }
     }
 
-    fn second_writer(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<String> {
+    fn second_writer(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<Problem> {
         let new = &service.new;
         let is_unchanged = service.old.as_ref().is_some_and(|old| {
             old.spec().task.container == new.spec().task.container && old.count() == new.count()
@@ -62,18 +65,22 @@ impl Planner<'_> {
         let taken = written(orphan);
         let shared = written(new)
             .into_iter()
-            .find(|own| taken.iter().any(|it| overlaps(&own.name, &it.name)))?;
-        Some(format!(
-            "service {} is not in the file, but still writes to {}: deploy with --prune to replace it, \
-             or keep it in the file if both may write",
-            orphan.name(),
-            describe(&shared.name)
-        ))
+            .find(|own| taken.iter().any(|it| own.name.overlaps(&it.name)))?;
+        Some(
+            Problem::new(format!(
+                "service {} is not in the file, but still writes to {}: deploy with --prune to \
+                 replace it, or keep it in the file if both may write",
+                orphan.name(),
+                shared.name.describe()
+            ))
+            .about(orphan.name())
+            .about(&shared.name),
+        )
     }
 
     /// Takes a new service for a renamed orphan if it has the same image repository or path. If the
     /// data has a name of its own, both must match, and the service must get new data instead.
-    fn left_behind(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<String> {
+    fn left_behind(&self, service: &Planned<'_>, orphan: &Definition<'_>) -> Option<Problem> {
         let is_same = has_same_image(service.new.spec(), orphan.spec());
         let is_replaced = |old: &Source<'_>| match service.new.source_at(&old.target) {
             new if is_named_after(orphan, old) => is_same || new.is_some(),
@@ -95,12 +102,19 @@ impl Planner<'_> {
                 && self.may_have_content(&old.name)
         })?;
         let (old, kind) =
-            (orphan.name(), if is_bind(&name) { "" } else { " as an external volume" });
-        Some(format!(
-            "the service seems to replace {old}, but would not get its data in {target}: mount \
-             '{name}:{target}'{kind} and deploy with --prune, or run 'skep service rm {old}' first to \
-             start empty"
-        ))
+            (orphan.name(), if name.is_bind() { "" } else { " as an external volume" });
+        Some(
+            Problem::new(format!(
+                "the service seems to replace {old}, but would not get its data in {target}"
+            ))
+            .about(old)
+            .mention("mount", format!("{name}:{target}"))
+            .mention(
+                format!("{kind} and deploy with --prune, or run"),
+                format!("skep service rm {old}"),
+            )
+            .advise(" first to start empty"),
+        )
     }
 
     /// Warns if a new service starts empty at a path at which a removed service of its stack has
@@ -112,7 +126,7 @@ impl Planner<'_> {
             for old in record.claims.iter().map(|claim| claim.service.as_str()) {
                 let is_user =
                     |other: &Planned<'_>| other.new.name() == old || other.new.mounts(&name);
-                if let Some((path, _)) = parse_volume_name(&name, old)
+                if let Some((path, _)) = parse_volume_name(name.as_str(), old)
                     && self.catalog.service(old).is_none()
                     && !self.services.iter().any(is_user)
                     && service
@@ -121,10 +135,15 @@ impl Planner<'_> {
                         .is_some_and(|new| self.starts_empty(service, &new))
                     && self.may_have_content(&name)
                 {
-                    service.warn(&format!(
-                        "{path} starts empty, while the data of the removed service {old} is kept: if \
-                         this is its new name, mount '{name}:{path}' as an external volume"
-                    ));
+                    service.warn(
+                        Problem::new(format!(
+                            "{path} starts empty, while the data of the removed service {old} is \
+                             kept"
+                        ))
+                        .about(old)
+                        .mention("if this is its new name, mount", format!("{name}:{path}"))
+                        .advise(" as an external volume"),
+                    );
                 }
             }
         }
@@ -135,40 +154,39 @@ impl Planner<'_> {
         &self,
         service: &Planned<'_>,
         other: &Definition<'_>,
-        name: &str,
+        name: &DataName,
     ) -> Option<NodeId> {
         let node = own_claim(self.catalog, name, &other.task).map(|it| it.node).or(pins::of(other));
         let remote = || self.nodes().find(|node| self.catalog.is_remote(*node, name));
-        let is_allowed = is_bind(name) && service.context.shared_binds;
+        let is_allowed = name.is_bind() && service.context.shared_binds;
         node.filter(|node| service.admits(*node) && !is_allowed).or_else(remote)
     }
 
     fn check_outsider(&self, service: &Planned<'_>, other: &Definition<'_>) {
         let (old, own, mut taken) = (other.name(), written(&service.new), written(other));
-        let remedy = match label::STACK.get(&other.spec().labels) {
-            Some(stack) => format!(
-                "deploy under the name {stack} to keep that stack's volumes, or run 'skep stack rm \
-                 --detach=false {stack}' first to start without those that are named after it"
-            ),
-            None => format!("run 'skep service rm {old}' first"),
-        };
+
         // A container keeps a directory that is renamed on the host.
-        for Source { name: path, target, .. } in taken.iter().filter(|it| is_bind(&it.name)) {
+        for Source { name: path, target, .. } in taken.iter().filter(|it| it.name.is_bind()) {
             if let Some(Source { name: new, .. }) =
-                service.new.source_at(target).filter(|it| is_bind(&it.name))
+                service.new.source_at(target).filter(|it| it.name.is_bind())
                 && let Some(node) = self.writing_node(service, other, path)
                 && self.status(path, node).is_some_and(|it| !it.exists)
                 && self.has_content(&new, node)
             {
-                service.refuse(&format!(
-                    "{path} seems to be {new} now, and service {old} still writes to it: {remedy}"
+                service.refuse(suggest_removal(
+                    Problem::new(format!(
+                        "{path} seems to be {new} now, and service {old} still writes to it"
+                    ))
+                    .about_all([path, &new])
+                    .about(old),
+                    other,
                 ));
             }
         }
-        let files = |it: &Source<'_>| clean_path(&format!("/data/{}", it.subpath()));
-        let is_private = |name: &str| !is_bind(name) || service.is_relative(name);
+        let files = |it: &Source<'_>| DataName::new(clean_path(&format!("/data/{}", it.subpath())));
+        let is_private = |name: &DataName| !name.is_bind() || service.is_relative(name);
         let is_shared = |theirs: &mut Source<'_>| {
-            own.iter().any(|it| it.name == theirs.name && overlaps(&files(it), &files(theirs)))
+            own.iter().any(|it| it.name == theirs.name && files(it).overlaps(&files(theirs)))
         };
         let shared = taken.extract_if(.., is_shared);
         let shared =
@@ -176,10 +194,14 @@ impl Planner<'_> {
         let Some((node, name)) = shared.max_by_key(|(_, name)| is_private(name)) else { return };
         // A volume that is named after its service, or only stands for a host path, is no difference.
         taken.retain(|it| {
-            is_bind(&it.name) || !(is_named_after(other, it) || it.mount.host_path().is_some())
+            it.name.is_bind() || !(is_named_after(other, it) || it.mount.host_path().is_some())
         });
-        let cause =
-            format!("service {old} runs the same image and already writes to {}", describe(&name));
+        let cause = Problem::new(format!(
+            "service {old} runs the same image and already writes to {}",
+            name.describe()
+        ))
+        .about(old)
+        .about(&name);
         let [new, running] = [service.new.spec(), other.spec()].map(|spec| {
             let (stack, container) = (label::STACK.get(&spec.labels), &spec.task.container);
             (
@@ -191,16 +213,33 @@ impl Planner<'_> {
             || (new.0 != running.0 && new.1 != running.1)
             || !(is_private(&name) || taken.is_empty())
         {
-            return service.warn(&format!("{cause}: if that is a database, stop one of them"));
+            return service.warn(cause.suffixed(": if that is a database, stop one of them"));
         }
-        let allow = match is_bind(&name) {
+        let allow = match name.is_bind() {
             true => format!(
-                "give the service 'x-skep: {{shared_binds: true}}' and the constraint node.hostname=={}",
+                "give the service 'x-skep: {{shared_binds: true}}' and the constraint \
+                 node.hostname=={}",
                 self.catalog.node_name(node)
             ),
             false => "give the volume 'x-skep: {shareable: true}'".to_owned(),
         };
-        service.refuse(&format!("{cause}: {remedy}. If both may write, {allow}"));
+        service
+            .refuse(suggest_removal(cause, other).advise(format!(". If both may write, {allow}")));
+    }
+}
+
+/// Adds the remedy that removes `writer`, with its stack if it has one.
+fn suggest_removal(problem: Problem, writer: &Definition<'_>) -> Problem {
+    match label::STACK.get(&writer.spec().labels) {
+        Some(stack) => problem
+            .mention(
+                format!("deploy under the name {stack} to keep that stack's volumes, or run"),
+                format!("skep stack rm --detach=false {stack}"),
+            )
+            .advise(" first to start without those that are named after it"),
+        None => {
+            problem.mention("run", format!("skep service rm {}", writer.name())).advise(" first")
+        }
     }
 }
 
@@ -220,12 +259,15 @@ fn has_same_image(a: &ServiceSpec, b: &ServiceSpec) -> bool {
 fn written<'a>(service: &'a Definition<'_>) -> Vec<Source<'a>> {
     let mut sources = service.sources();
     sources.retain(|it| {
-        !it.mount.read_only && it.label(&label::SHAREABLE) != Some(true) && may_hold_data(&it.name)
+        !it.mount.read_only
+            && it.label(&label::SHAREABLE) != Some(true)
+            && may_hold_data(it.name.as_str())
     });
     sources
 }
 
 fn is_named_after(service: &Definition<'_>, source: &Source<'_>) -> bool {
     !service.spec().mode.is_job()
-        && parse_volume_name(&source.name, service.name()).is_some_and(|it| it.0 == source.target)
+        && parse_volume_name(source.name.as_str(), service.name())
+            .is_some_and(|it| it.0 == source.target)
 }

@@ -4,6 +4,7 @@ use skep_base::id::NodeId;
 use skep_model::label;
 use skep_model::lease::{EXTENDED_LEVEL, Lease};
 use skep_model::node::{Node, Role};
+use skep_model::problem::Problem;
 use skep_model::service::{Labels, OnDisconnect, TaskSpec};
 use skep_model::standby::{LEVEL, Standby};
 
@@ -14,7 +15,7 @@ use crate::store::Store;
 pub fn failover_obstacle(
     nodes: &mut dyn Iterator<Item = &Node>,
     holder: Option<NodeId>,
-) -> Option<&'static str> {
+) -> Option<Problem> {
     let (mut count, mut managers, mut surviving) = (0, 0, 0);
     for node in nodes {
         let is_manager = node.spec.role == Role::Manager;
@@ -24,14 +25,17 @@ pub fn failover_obstacle(
     }
     if count < 3 {
         return Some(
-            "two nodes never fail over by themselves: add a third manager, or remove the option and \
-             run 'skep takeover' after a loss",
+            Problem::new("two nodes never fail over by themselves")
+                .mention("add a third manager, or remove the option and run", "skep takeover")
+                .advise(" after a loss"),
         );
     }
-    (surviving <= managers / 2).then_some(
-        "the managers have no quorum without the data's node: use three managers, or keep the data \
-         on a worker",
-    )
+    (surviving <= managers / 2).then(|| {
+        Problem::new(
+            "the managers have no quorum without the data's node: use three managers, or keep the \
+             data on a worker",
+        )
+    })
 }
 
 /// The lease that a task on `node` needs for the `standbys` of its data. `labels` are those of its

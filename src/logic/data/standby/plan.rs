@@ -3,23 +3,27 @@
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_base::time::Span;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::lease::Lease;
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 use skep_model::service::{Labels, OnDisconnect, Service};
 use skep_model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
 use skep_model::task::{LEASE, LEASE_MARGIN, Task};
-use skep_model::volume::{Claim, argument, describe};
+use skep_model::volume::Claim;
 
 use super::lease::{failover_obstacle, required_lease};
-use crate::data::{Catalog, Group, local_data, mounted_names, named_mounts};
+use crate::data::{Catalog, Group, local_data, mounted_names, named_mounts, suggests_promotion};
 use crate::restore_state::latest_restore;
 use crate::store::Store;
 
 /// The problem of a standby after the claims were released to its own node.
-pub(crate) const DISPLACED: &str = "services now use their own copy on the standby's node: save \
-    any restore point with 'skep volume restore --into', then remove the standby and add it again, \
-    as with 'skep compose standby rm' and 'skep compose standby add'";
+pub(crate) fn displaced() -> Problem {
+    Problem::new("services now use their own copy on the standby's node")
+        .mention("save any restore point with", "skep volume restore --into")
+        .mention(", then remove the standby and add it again, as with", "skep compose standby rm")
+        .mention(" and", "skep compose standby add")
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
@@ -28,13 +32,13 @@ pub(crate) struct Plan {
     /// The images that the standby needs.
     pub(crate) images: BTreeSet<String>,
     /// Why no round may run.
-    pub(crate) round_problem: Option<String>,
+    pub(crate) round_problem: Option<Problem>,
     /// The only such problem is a missing volume, which a restore may be able to create again.
     is_only_missing: bool,
     /// Why the standby must not take over.
-    pub(crate) promotion_problem: Option<String>,
+    pub(crate) promotion_problem: Option<Problem>,
     /// Claimed data that has joined the group since the last round.
-    uncopied: Option<String>,
+    uncopied: Option<DataName>,
     /// A service with a task on the holder that may be running.
     pub(crate) running: Option<String>,
     /// The same, while the holder has no claims because no task has been seen to start. It would
@@ -50,7 +54,7 @@ pub(crate) struct Plan {
     unpinned: Option<String>,
     /// The holder has not reconnected since a restore, so its tasks may have other leases, or none.
     has_unknown_leases: bool,
-    failover_obstacle: Option<&'static str>,
+    failover_obstacle: Option<Problem>,
     /// The holder reports the copies that the claims name.
     pub(crate) is_reported: bool,
     /// A task uses the data, or waits for it.
@@ -89,9 +93,9 @@ impl Plan {
         let held = held.filter_map(Task::lease).map(Lease::dead_after);
         let damage = data.iter().find_map(|name| catalog.problem(name, holder));
         let damage = damage.map(|problem| recommend_standby(problem, record));
-        let is_uncopied = |name: &&String| {
+        let is_uncopied = |name: &&DataName| {
             catalog.record(name).is_claimed_on(holder)
-                && !record.copied.data.iter().any(|it| contains(it, name))
+                && !record.copied.data.iter().any(|it| it.contains(name))
         };
         let has_claims = data.iter().any(|it| catalog.record(it).copies.contains_key(&holder));
         let busy = conflict(catalog, record, holder);
@@ -128,71 +132,82 @@ impl Plan {
     }
 
     /// Why the last round before this goal cannot run.
-    pub(crate) fn source_problem(&self, goal: Goal) -> Option<String> {
+    pub(crate) fn source_problem(&self, goal: Goal) -> Option<Problem> {
         let is_remedy = self.is_only_missing && matches!(goal, Goal::Restore(_));
         self.round_problem.clone().filter(|_| !is_remedy)
     }
 
     /// Why the standby must not take over without the user.
-    pub(crate) fn failover_problem(&self, record: &Standby) -> Option<String> {
-        if let Some(obstacle) = self.failover_obstacle {
-            return Some(obstacle.to_owned());
+    pub(crate) fn failover_problem(&self, record: &Standby) -> Option<Problem> {
+        if let Some(obstacle) = &self.failover_obstacle {
+            return Some(obstacle.clone());
         }
         if record.copied.freshness != Freshness::Current {
-            return Some("the copy is too old".to_owned());
+            return Some("the copy is too old".into());
         }
         if self.has_unknown_leases {
-            return Some(format!(
-                "the data's node has not reconnected since the swarm was restored: make sure that \
-                 it is off, then run 'skep volume promote {}'",
-                record.name
-            ));
+            return Some(
+                Problem::new("the data's node has not reconnected since the swarm was restored")
+                    .run(
+                        "make sure that it is off, then run",
+                        format!("skep volume promote {}", record.name),
+                    ),
+            );
         }
-        let unfenced = self
-            .unfenced
-            .as_ref()
-            .map(|it| format!("service {it} has yet to restart with a lease"));
+        let unfenced = self.unfenced.as_ref().map(|it| {
+            Problem::new(format!("service {it} has yet to restart with a lease")).about(it)
+        });
         self.group_problem(record).or(unfenced).or_else(|| self.promotion_problem.clone())
     }
 
     /// Why a promotion without a last round would leave the group's data on two nodes.
-    pub(crate) fn split_problem(&self) -> Option<String> {
+    pub(crate) fn split_problem(&self) -> Option<Problem> {
         let name = self.uncopied.as_ref()?;
-        Some(format!(
-            "{} has joined the group since the last round, and the standby has no copy of it: wait \
-             for a round or, if its node is lost, give that data up with 'skep volume release {}'",
-            describe(name),
-            argument(name)
-        ))
+        Some(
+            Problem::new(format!(
+                "{} has joined the group since the last round, and the standby has no copy of it",
+                name.describe()
+            ))
+            .about(name)
+            .mention(
+                "wait for a round or, if its node is lost, give that data up with",
+                format!("skep volume release {}", name.argument()),
+            ),
+        )
     }
 
     /// Why a promotion or a restore would leave out a volume or a writer.
-    pub(crate) fn group_problem(&self, record: &Standby) -> Option<String> {
+    pub(crate) fn group_problem(&self, record: &Standby) -> Option<Problem> {
         if let Some(name) = self.wanted.data.iter().find(|it| !record.copied.data.contains(it)) {
-            return Some(format!("{} is not copied yet", describe(name)));
+            return Some(
+                Problem::new(format!("{} is not copied yet", name.describe())).about(name),
+            );
         }
         let service = self.unpinned.as_ref()?;
-        Some(format!(
-            "service {service} writes to a separate volume on each node that it runs on: give it \
-             one replica, or a read-only mount"
-        ))
+        Some(
+            Problem::new(format!(
+                "service {service} writes to a separate volume on each node that it runs on: give \
+                 it one replica, or a read-only mount"
+            ))
+            .about(service),
+        )
     }
 }
 
 /// Adds the commands that use or remove the standby, unless the problem already recommends it.
-fn recommend_standby(problem: String, record: &Standby) -> String {
-    if problem.contains("'skep volume promote") {
+fn recommend_standby(problem: Problem, record: &Standby) -> Problem {
+    if suggests_promotion(&problem) {
         return problem;
     }
-    let promote = format!("'skep volume promote {}' uses the standby", argument(&record.name));
-    format!("{problem}. {promote}, {}", removal(record))
+    let promote = format!("skep volume promote {}", record.name.argument());
+    mention_removal(problem.mention(". ", promote).advise(" uses the standby"), record)
 }
 
 /// The next value of [`Copied::images`].
 fn wanted_images(
     catalog: &Catalog<'_>,
     record: &Standby,
-    data: &[String],
+    data: &[DataName],
     services: &[&Service],
 ) -> Labels {
     // A service that is removed and created again with another image gets its restore point too.
@@ -215,7 +230,7 @@ fn wanted_images(
 
 /// Whether a task has to run where the standby's data is. Its service may have been removed.
 pub(crate) fn uses(service: Option<&Service>, task: &Task, record: &Standby) -> bool {
-    let is_affected = |name: &str| {
+    let is_affected = |name: &DataName| {
         record.covers(name) || (record.excludes(name) && record.phase != Phase::Removing)
     };
     match service {
@@ -269,7 +284,7 @@ fn copied_group<'a>(catalog: &Catalog<'a>, record: &Standby, holder: NodeId) -> 
 }
 
 /// Whether data that no spec mounts still belongs to a removed service, or to an outdated task.
-fn may_return(catalog: &Catalog<'_>, name: &str) -> bool {
+fn may_return(catalog: &Catalog<'_>, name: &DataName) -> bool {
     let is_open = |claim: &Claim| {
         catalog.service(&claim.service).is_none()
             || catalog.tasks_using(name, claim).next().is_some()
@@ -277,35 +292,40 @@ fn may_return(catalog: &Catalog<'_>, name: &str) -> bool {
     catalog.record(name).claims.iter().any(is_open)
 }
 
-fn is_only_missing(catalog: &Catalog<'_>, data: &[String], holder: NodeId) -> bool {
+fn is_only_missing(catalog: &Catalog<'_>, data: &[DataName], holder: NodeId) -> bool {
     data.iter()
         .all(|it| catalog.reported(holder, it).is_none() || catalog.problem(it, holder).is_none())
 }
 
-fn explain_unconfirmed(store: &Store, record: &Standby) -> String {
-    format!(
+fn explain_unconfirmed(store: &Store, record: &Standby) -> Problem {
+    let host = node_name(store, record.node);
+    Problem::new(format!(
         "this standby is newer than the managers' state, and gets no rounds until a deploy or \
-         'skep volume standby add --node {} {}' confirms it",
-        node_name(store, record.node),
+         'skep volume standby add --node {host} {}' confirms it",
         record.name
-    )
+    ))
 }
 
 /// Another operation that has the data.
-fn conflict(catalog: &Catalog<'_>, record: &Standby, holder: NodeId) -> Option<String> {
+fn conflict(catalog: &Catalog<'_>, record: &Standby, holder: NodeId) -> Option<Problem> {
     if holder == record.node {
-        return Some(DISPLACED.to_owned());
+        return Some(displaced());
     }
     let moving = record.copied.data.iter().find_map(|it| Some(catalog.move_of(it)?.describe(it)));
     moving.or_else(|| {
         let mut others = catalog.standbys().iter().filter(|it| it.id != record.id);
         let busy = others.find(|it| it.phase.blocks_tasks() && it.shares_data(record))?;
-        Some(format!("the standby on {} is {}", catalog.node_name(busy.node), busy.state()))
+        Some(Problem::new(format!(
+            "the standby on {} is {}",
+            catalog.node_name(busy.node),
+            busy.state()
+        )))
     })
 }
 
-fn removal(record: &Standby) -> String {
-    format!("and 'skep volume standby rm {}' deletes it", argument(&record.name))
+fn mention_removal(problem: Problem, record: &Standby) -> Problem {
+    let remove = format!("skep volume standby rm {}", record.name.argument());
+    problem.mention(", and", remove).advise(" deletes it")
 }
 
 fn check_source(
@@ -313,38 +333,42 @@ fn check_source(
     record: &Standby,
     holder: NodeId,
     group: &Group<'_>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     catalog.store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
     check_level(catalog, holder)?;
     let first = group.names.iter().find(|name| catalog.record(name).is_claimed_on(holder));
     let first = first.ok_or_else(|| {
-        format!(
-            "no service claims the data any more: 'skep compose standby add' protects a project in \
-             its new folder, 'skep volume restore --into' brings this copy back, {}",
-            removal(record)
-        )
+        let problem = Problem::new("no service claims the data any more")
+            .mention("", "skep compose standby add")
+            .mention(" protects a project in its new folder,", "skep volume restore --into")
+            .advise(" brings this copy back");
+        mention_removal(problem, record)
     })?;
     let mut tasks = catalog.store.tasks_of_node(holder).filter(|task| task.is_active());
     if group.members.is_empty()
         && !group.names.iter().any(|name| may_return(catalog, name))
         && !tasks.any(|task| mounted_names(task).any(|name| group.names.contains(&name)))
     {
-        return Err(format!(
-            "it protects no service, because none mounts its data any more: add a standby for the \
-             data that is in use, and run 'skep volume standby rm {}'",
-            argument(first)
-        ));
+        return Err(Problem::new("it protects no service, because none mounts its data any more")
+            .run(
+                "add a standby for the data that is in use, and run",
+                format!("skep volume standby rm {}", first.argument()),
+            ));
     }
     group.check_copyable()
 }
 
-fn check_target(catalog: &Catalog<'_>, id: NodeId, group: &Group<'_>) -> Result<(), String> {
+fn check_target(catalog: &Catalog<'_>, id: NodeId, group: &Group<'_>) -> Result<(), Problem> {
     catalog.store.node(id).ok_or("the standby's node was removed: add a standby on another")?;
     check_level(catalog, id).and_then(|()| group.check_target(catalog, id))
 }
 
-fn check_level(catalog: &Catalog<'_>, node: NodeId) -> Result<(), String> {
-    let outdated =
-        || format!("{} runs an older release: upgrade skep there", catalog.node_name(node));
+fn check_level(catalog: &Catalog<'_>, node: NodeId) -> Result<(), Problem> {
+    let outdated = || {
+        Problem::new(format!(
+            "{} runs an older release: upgrade skep there",
+            catalog.node_name(node)
+        ))
+    };
     catalog.has_level(LEVEL, &[node]).then_some(()).ok_or_else(outdated)
 }

@@ -3,14 +3,14 @@
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::units::bytes_size;
+use skep_model::data_name::DataName;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::volume::{DataSize, DataStatus, FreeSpace};
 use skep_model::label;
-use skep_model::local_data::contains;
+use skep_model::problem::Problem;
 use skep_model::standby::{
     EXCLUSION_LEVEL, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
 };
-use skep_model::volume::{argument, describe, is_bind};
 
 use super::candidates::{claimed_group, find};
 use crate::data::{Catalog, Group};
@@ -27,8 +27,8 @@ pub fn add_command(
     catalog: &Catalog<'_>,
     request: &StandbyRequest,
     mut node: Option<NodeId>,
-    measure: &dyn Fn(NodeId, &str) -> Option<DataStatus>,
-) -> Result<StandbyCommand, String> {
+    measure: &dyn Fn(NodeId, &DataName) -> Option<DataStatus>,
+) -> Result<StandbyCommand, Problem> {
     let name = request.name.clone();
     let wanted = request.with.clone();
     let Ok((holder, group)) = claimed_group(catalog, &name, &wanted) else {
@@ -44,14 +44,13 @@ pub fn add_command(
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
-    let is_wanted = |root: &String| contains(root, &name) || request.include.contains(root);
+    let is_wanted = |root: &DataName| root.contains(&name) || request.include.contains(root);
     let labels = group.services().map(|service| &service.spec.labels);
     let in_file = Vec::from_iter(labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels)));
     let mut added = group.roots();
     added.retain(|root| !excluded.contains(root));
-    excluded.extend(
-        added.extract_if(.., |it| can_exclude && in_file.contains(&&*it) && !is_wanted(it)),
-    );
+    excluded
+        .extend(added.extract_if(.., |it| can_exclude && in_file.contains(it) && !is_wanted(it)));
     added.retain(|root| existing.is_none_or(|it| !it.covers(root)));
     let mut binds = Vec::new();
     for root in added {
@@ -61,26 +60,19 @@ pub fn add_command(
             excluded.push(root);
         } else {
             needed = needed.saturating_add(size.bytes);
-            binds.extend(is_bind(&root).then_some((root, source)));
+            binds.extend(root.is_bind().then_some((root, source)));
         }
     }
     let new = || find(catalog, &name, node, &excluded, &wanted).unwrap_or_default();
     let candidates = existing.map_or_else(new, |it| vec![it.clone()]);
-    let shortage =
-        |Standby { node, .. }: &Standby| {
-            let is_known = needed > 0 && catalog.has_level(EXCLUSION_LEVEL, &[*node]);
-            let space = is_known.then(|| measure(*node, &name)).flatten()?.standby_space;
-            (space < needed).then(|| format!(
-            "the copy needs {}, but {} has only {} of space: free some, or leave data out with \
-             --exclude or 'x-skep: {{standby: false}}'",
-            bytes_size(needed),
-            catalog.node_name(*node),
-            bytes_size(space)
-        ))
-        };
+    let shortage = |Standby { node, .. }: &Standby| {
+        let is_known = needed > 0 && catalog.has_level(EXCLUSION_LEVEL, &[*node]);
+        let space = is_known.then(|| measure(*node, &name)).flatten()?.standby_space;
+        (space < needed).then(|| explain_shortage(&catalog.node_name(*node), needed, space))
+    };
     let obstacle = |candidate: &Standby| {
         let (host, measure) =
-            (catalog.node_name(candidate.node), |it: &str| measure(candidate.node, it));
+            (catalog.node_name(candidate.node), |it: &DataName| measure(candidate.node, it));
         shortage(candidate).or_else(|| check_destinations(&binds, &host, &measure).err())
     };
     if let Some(refusal) = candidates.first().and_then(obstacle) {
@@ -93,6 +85,15 @@ pub fn add_command(
         excluded: Some(excluded).filter(|it| *it != old),
         wanted,
     })
+}
+
+fn explain_shortage(host: &str, needed_bytes: u64, free_bytes: u64) -> Problem {
+    Problem::new(format!(
+        "the copy needs {}, but {host} has only {} of space: free some, or leave data out with \
+         --exclude or 'x-skep: {{standby: false}}'",
+        bytes_size(needed_bytes),
+        bytes_size(free_bytes)
+    ))
 }
 
 /// The settings of a request that may change an existing standby.
@@ -113,67 +114,73 @@ fn requested_settings(request: &StandbyRequest, existing: Option<&Standby>) -> S
 /// Fails if a promotion could not put these bind sources, with their status on the holder, on the
 /// disks of `host`. This saves a useless first copy. That node checks the copy itself later.
 fn check_destinations(
-    binds: &[(String, DataStatus)],
+    binds: &[(DataName, DataStatus)],
     host: &str,
-    measure: &dyn Fn(&str) -> Option<DataStatus>,
-) -> Result<(), String> {
+    measure: &dyn Fn(&DataName) -> Option<DataStatus>,
+) -> Result<(), Problem> {
     let is_windows = |status: &DataStatus| WINDOWS_FILE_SYSTEMS.contains(&&*status.file_system);
     let mut totals = BTreeMap::<u64, u64>::new();
     for (name, source) in binds {
         let Some(target) = measure(name) else { continue };
         if is_windows(&target) && !is_windows(source) && !source.file_system.is_empty() {
-            return Err(format!(
-                "the file system for {} on {host} ({}) does not keep the owners, modes and times of \
-                 its files: mount a disk with a Linux file system such as ext4 there",
-                describe(name),
+            return Err(Problem::new(format!(
+                "the file system for {} on {host} ({}) does not keep the owners, modes and times \
+                 of its files: mount a disk with a Linux file system such as ext4 there",
+                name.describe(),
                 target.file_system
-            ));
+            ))
+            .about(name));
         }
         let Some(FreeSpace { device, bytes: free }) = target.free_space else { continue };
         let total = totals.entry(device).or_default();
         *total = total.saturating_add(source.size.as_ref().map_or(0, |it| it.bytes));
         if *total > free {
-            return Err(format!(
-                "the disk for {} on {host} needs {}, but has only {} of space: free some, or mount \
-                 a larger disk there",
-                describe(name),
+            return Err(Problem::new(format!(
+                "the disk for {} on {host} needs {}, but has only {} of space: free some, or \
+                 mount a larger disk there",
+                name.describe(),
                 bytes_size(*total),
                 bytes_size(free)
-            ));
+            ))
+            .about(name));
         }
     }
     Ok(())
 }
 
 /// Whether a standby leaves out data of this size unless the user includes it.
-pub(crate) fn is_left_out(catalog: &Catalog<'_>, name: &str, size: &DataSize) -> bool {
+pub(crate) fn is_left_out(catalog: &Catalog<'_>, name: &DataName, size: &DataSize) -> bool {
     (size.bytes > READ_ONLY_BYTES_MAX || size.is_partial) && catalog.is_read_only(name)
 }
 
 /// Refuses a request that would seem to succeed without protecting `name`.
 fn check_existing(
     catalog: &Catalog<'_>,
-    name: &str,
+    name: &DataName,
     existing: Option<&Standby>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let excluding =
         catalog.standbys().iter().find(|it| it.excludes(name) && it.phase != Phase::Removing);
     let Some(Standby { node, .. }) = existing else {
         return excluding.and_then(|it| it.copied.data.first()).map_or(Ok(()), |other| {
-            Err(format!(
-                "the standby of its group leaves it out: run 'skep volume standby add --include {} {}'",
-                argument(name),
-                argument(other)
+            Err(Problem::new("the standby of its group leaves it out").run(
+                "run",
+                format!(
+                    "skep volume standby add --include {} {}",
+                    name.argument(),
+                    other.argument()
+                ),
             ))
         });
     };
     let host = catalog.node_name(*node);
     let mut live = catalog.store.nodes().filter(|it| !catalog.is_down(it.id));
     if catalog.is_down(*node) && live.any(|it| it.display_name() == host) {
-        return Err(format!(
-            "its standby is on an earlier {host}, which has joined again as a new node: run 'skep \
-             node rm {node}' first"
-        ));
+        return Err(Problem::new(format!(
+            "its standby is on an earlier {host}, which has joined again as a new node"
+        ))
+        .mention("run", format!("skep node rm {node}"))
+        .advise(" first"));
     }
     Ok(())
 }
@@ -182,19 +189,25 @@ fn check_existing(
 fn exclusions(
     group: &Group<'_>,
     request: &StandbyRequest,
-    old: &[String],
-) -> Result<Vec<String>, String> {
+    old: &[DataName],
+) -> Result<Vec<DataName>, Problem> {
     let (roots, StandbyRequest { name, exclude, include, .. }) = (group.roots(), request);
     if let Some(other) =
         exclude.iter().chain(include).find(|it| !roots.contains(it) && !old.contains(it))
     {
-        return Err(format!(
+        return Err(Problem::new(format!(
             "{} is not a separate mount of its group: name one of {roots:?}",
-            describe(other)
-        ));
+            other.describe()
+        ))
+        .about(other)
+        .about_all(&roots));
     }
-    if let Some(both) = exclude.iter().find(|it| contains(it, name) || include.contains(it)) {
-        return Err(format!("{} cannot be both copied and excluded", describe(both)));
+    if let Some(both) = exclude.iter().find(|it| it.contains(name) || include.contains(it)) {
+        return Err(Problem::new(format!(
+            "{} cannot be both copied and excluded",
+            both.describe()
+        ))
+        .about(both));
     }
     let all = old.iter().chain(exclude.iter().filter(|it| !old.contains(it)));
     Ok(all.filter(|it| !include.contains(it)).cloned().collect())

@@ -5,6 +5,7 @@
 //! therefore gives the old holder's copies a higher generation. It also gives the standby a new ID,
 //! so that a late request to publish cannot take the files of a later round.
 
+use skep_model::data_name::DataName;
 use skep_model::standby::Standby;
 use skep_model::volume_move::EPOCH_SHIFT;
 
@@ -17,7 +18,7 @@ pub(crate) fn is_possible(catalog: &Catalog<'_>, record: &Standby) -> bool {
     // A store that has gone back may have lost the end of the switchover, and later writes with it.
     let is_recovered = store.cluster().is_some_and(|it| it.epoch != record.step >> EPOCH_SHIFT)
         || latest_restore(store).is_some_and(|it| it.index >= record.step % (1 << EPOCH_SHIFT));
-    let is_intact = |name: &String| {
+    let is_intact = |name: &DataName| {
         let claimed = catalog.record(name).copies.get(&holder).copied();
         let found = catalog.reported(holder, name).map(|it| it.stamp);
         claimed.is_none_or(|it| it.check(found, &[]).is_ok())

@@ -44,7 +44,7 @@ impl Swarm {
         (0..4).for_each(|_| self.run_workers());
     }
 
-    fn standby_plan(&self) -> Plan {
+    pub(super) fn standby_plan(&self) -> Plan {
         Plan::of(&self.catalog(), &self.standby())
     }
 }
@@ -55,7 +55,8 @@ fn a_moved_directory_is_set_aside_once_the_move_has_ended() {
         let mut swarm = Swarm::with_stamped_bind(path);
         swarm.start(path, 2).unwrap();
         swarm.advance_to(Phase::Published);
-        let moved = ["data", path].map(|it| copy(it, Stamp::of_move(swarm.current().id, it).id, 2));
+        let moved =
+            ["data", path].map(|it| copy(it, Stamp::of_move(swarm.current().id, &it.into()).id, 2));
         swarm.describe(2, moved.into(), &[]);
         assert!(!swarm.sets_aside(path));
         swarm.advance_to(Phase::Completed);
@@ -103,7 +104,7 @@ fn a_standby_follows_the_mounts_and_needs_a_node_that_can_run_them() {
         assert!(refused.unwrap_err().contains("cannot run service db (device not available)"));
     }
     swarm.change_database(|it| it.task.container.mounts.clear());
-    assert!(swarm.standby_plan().round_problem.unwrap().contains("protects no service"));
+    assert!(swarm.standby_plan().round_problem.unwrap().cause.contains("protects no service"));
 }
 
 #[test]
@@ -119,7 +120,7 @@ fn an_excluded_path_is_created_after_a_promotion_and_its_original_stays() {
     swarm.end_phase().unwrap();
     swarm.run_workers();
     swarm.end_phase().unwrap();
-    let data = copy("data", Stamp::of_move(swarm.standby().step, "data").id, 2);
+    let data = copy("data", Stamp::of_move(swarm.standby().step, &"data".into()).id, 2);
     swarm.describe(2, vec![data.clone()], &[]);
     swarm.end_phase().unwrap();
     swarm.assert_runs_on(&["db"], "pi2");

@@ -149,7 +149,7 @@ fn references_must_exist_and_fit_into_memory() {
     let check = |secrets: &[u128], configs: Vec<u128>| {
         let mut container = task(1, NODE, "app", secrets).spec.container;
         container.configs = configs.into_iter().map(fixture::config_ref).collect();
-        store.check_files(&container).err().unwrap_or_default()
+        store.check_files(&container).err().unwrap_or_default().to_string()
     };
     assert_eq!(check(&[1], vec![1; 134]), "");
     assert_eq!(check(&[3, 1, 2], vec![]), "secrets not found: s2, s3");

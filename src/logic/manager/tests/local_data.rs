@@ -3,6 +3,7 @@
 
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::node::{Availability, NodeSpec, NodeState};
@@ -21,7 +22,7 @@ use crate::worker_protocol::Report;
 
 pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };
-    NodeVolume { name: name.to_owned(), local: true, stamp, image_path: String::new(), inode: 0 }
+    NodeVolume { name: name.into(), local: true, stamp, image_path: String::new(), inode: 0 }
 }
 
 impl Swarm {
@@ -44,7 +45,7 @@ impl Swarm {
     }
 
     pub(super) fn choose(&mut self, name: &str, node: u128) -> Result<(), String> {
-        let (name, node) = (name.to_owned(), NodeId::new(node));
+        let (name, node) = (DataName::new(name), NodeId::new(node));
         self.execute(Command::ClaimData(ClaimCommand::Choose { name, node }))
     }
 
@@ -54,16 +55,17 @@ impl Swarm {
         service: &str,
         node: u128,
     ) -> Result<(), String> {
-        let (path, service, node) = (path.to_owned(), service.to_owned(), Some(NodeId::new(node)));
+        let (path, service, node) =
+            (DataName::new(path), service.to_owned(), Some(NodeId::new(node)));
         self.execute(Command::ClaimData(ClaimCommand::Bind { path, service, node }))
     }
 
     fn release(&mut self, name: &str) -> Result<(), String> {
-        self.execute(Command::ReleaseVolume(name.to_owned()))
+        self.execute(Command::ReleaseVolume(name.into()))
     }
 
     fn claimed(&self, name: &str, node: u128) -> Option<ClaimedCopy> {
-        self.0.manager.store().volume(name).copies.get(&NodeId::new(node)).copied()
+        self.0.manager.store().volume(&name.into()).copies.get(&NodeId::new(node)).copied()
     }
 
     #[track_caller]
@@ -84,7 +86,8 @@ impl Swarm {
 
 pub(super) fn with_bind(spec: &mut ServiceSpec, source: &str) {
     let (source, propagation) = (source.to_owned(), Propagation::Rprivate);
-    DataLabels { binds: vec![source.clone()], ..DataLabels::default() }.write(&mut spec.labels);
+    DataLabels { binds: vec![DataName::new(&source)], ..DataLabels::default() }
+        .write(&mut spec.labels);
     let kind = MountKind::Bind { source, propagation, non_recursive: false };
     spec.task.container.mounts.push(Mount::new("/bind".to_owned(), false, kind));
 }
@@ -177,7 +180,11 @@ fn a_release_ends_a_committed_move_only_if_both_nodes_have_lost_its_copy() {
     swarm.advance_to(Phase::Committed);
     swarm.describe(2, vec![copy("data", 22, 5)], &[]);
     assert!(swarm.choose("data", 2).unwrap_err().contains("--cancel"));
-    swarm.describe(2, vec![copy("data", Stamp::of_move(swarm.current().id, "data").id, 0)], &[]);
+    swarm.describe(
+        2,
+        vec![copy("data", Stamp::of_move(swarm.current().id, &"data".into()).id, 0)],
+        &[],
+    );
     swarm.describe(1, vec![], &[]);
     assert!(swarm.choose("data", 2).unwrap_err().contains("--cancel"));
     swarm.describe(2, vec![copy("data", 22, 5)], &[]);
@@ -234,7 +241,7 @@ fn a_move_requires_the_copy_that_it_has_made() {
     let mut swarm = Swarm::with_identified_database();
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    let id = Stamp::of_move(swarm.current().id, "data").id;
+    let id = Stamp::of_move(swarm.current().id, &"data".into()).id;
     assert_eq!(swarm.claimed("data", 2).map(|it| (it.stamp.id, it.generation)), Some((id, 2)));
     swarm.describe(2, vec![copy("data", id, 2)], &[]);
     swarm.advance_to(Phase::Completed);
@@ -277,7 +284,7 @@ fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
 fn a_group_is_placed_before_its_last_member_exists_and_moves_as_one() {
     let mut swarm = Swarm::at_level(LEVEL, &[]);
     let labels = DataLabels {
-        group: vec!["aa".to_owned(), "bb".to_owned()],
+        group: vec!["aa".into(), "bb".into()],
         constraints: vec!["node.hostname!=pi1".to_owned(), "node.hostname!=pi2".to_owned()],
         ..DataLabels::default()
     };

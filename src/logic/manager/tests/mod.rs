@@ -30,6 +30,7 @@ mod mesh;
 mod move_coordinator;
 mod networks;
 mod older_store;
+mod problems;
 mod projects;
 mod standby;
 mod standby_destination;

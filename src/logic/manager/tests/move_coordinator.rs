@@ -67,11 +67,9 @@ impl Leader {
             let input = match event {
                 Done => finished(Ok(())),
                 Lost => finished(Err(Failure::Disconnected(NodeId::new(2)))),
-                Refused => finished(Err(Failure::Refused(
-                    NodeId::new(2),
-                    <_>::default(),
-                    "no\n".to_owned(),
-                ))),
+                Refused => {
+                    finished(Err(Failure::Refused(NodeId::new(2), <_>::default(), "no\n".into())))
+                }
                 Copied(done) => Input::Progress { id: self.running[0], done: *done, total: 100 },
                 Wait(seconds) => {
                     self.now = self.now + Span::from_secs(*seconds);
@@ -100,11 +98,14 @@ impl Leader {
                 }
                 Output::Submit(ticket, command) => {
                     log.push(match &command {
-                        Command::MoveVolume(MoveCommand::Abort { error, .. }) => error.clone(),
+                        Command::MoveVolume(MoveCommand::Abort { error, .. }) => error.to_string(),
                         _ => "advance".to_owned(),
                     });
                     if self.commits {
-                        let result = self.swarm.execute(command).map_err(CommandError::Conflict);
+                        let result = self
+                            .swarm
+                            .execute(command)
+                            .map_err(|text| CommandError::Conflict(text.into()));
                         self.step(Input::Reply(ticket, result.map(|()| Reply::Done)), log);
                     }
                 }

@@ -114,7 +114,7 @@ fn a_node_that_returns_does_not_bring_back_a_removed_service() {
     let store = swarm.0.manager.store();
     assert_eq!(store.services().count(), 0);
     assert!(store.tasks_of_node(node.id).all(|it| !it.is_active()));
-    assert!(store.volume("data").is_claimed_on(node.id));
+    assert!(store.volume(&"data".into()).is_claimed_on(node.id));
 }
 
 #[test]
@@ -155,7 +155,11 @@ fn a_moved_volume_is_found_and_its_older_copy_stops() {
     let (image, old) = (swarm.0.image(), swarm.0.snapshot_of(1));
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    swarm.describe(2, vec![copy("data", Stamp::of_move(swarm.current().id, "data").id, 2)], &[]);
+    swarm.describe(
+        2,
+        vec![copy("data", Stamp::of_move(swarm.current().id, &"data".into()).id, 2)],
+        &[],
+    );
     swarm.assert_runs_on(&["db"], "pi2");
     let new = swarm.0.snapshot_of(2);
 

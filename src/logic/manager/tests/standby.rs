@@ -2,6 +2,7 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::Span;
+use skep_model::data_name::DataName;
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::Mode;
 use skep_model::standby::{
@@ -40,7 +41,7 @@ impl Swarm {
         node: u128,
         failover_after: Option<Span>,
     ) -> Result<(), String> {
-        let (name, node) = (name.to_owned(), Some(NodeId::new(node)));
+        let (name, node) = (DataName::new(name), Some(NodeId::new(node)));
         let settings = Settings { failover_after, ..Settings::default() };
         self.execute(Command::Standby(StandbyCommand::Add {
             name,
@@ -99,11 +100,7 @@ impl Swarm {
                     }
                     Output::Start(it) if is_refused(&it.action) => Input::Finished {
                         id: it.id,
-                        result: Err(Failure::Refused(
-                            it.holder,
-                            <_>::default(),
-                            "refused".to_owned(),
-                        )),
+                        result: Err(Failure::Refused(it.holder, <_>::default(), "refused".into())),
                     },
                     Output::Start(it) => Input::Finished { id: it.id, result: Ok(summary) },
                     Output::Cancel(_) => unreachable!("every operation ends at once"),
@@ -169,7 +166,7 @@ fn a_standby_on_the_node_that_a_release_chose_must_be_added_again() {
     swarm.describe(2, vec![copy("data", 12, 0)], &[]);
     swarm.0.update_service("db", |it| it.mode = Mode::Replicated { replicas: 0 });
     swarm.run_workers();
-    let (name, node) = ("data".to_owned(), NodeId::new(2));
+    let (name, node) = (DataName::new("data"), NodeId::new(2));
     swarm.execute(Command::ClaimData(ClaimCommand::Choose { name, node })).unwrap();
     for node in [1, 2] {
         assert_refused(
@@ -302,7 +299,7 @@ fn a_promotion_names_data_that_has_joined_the_group_since_the_last_round() {
     swarm.execute(Command::ReleaseVolume("new".into())).unwrap();
     swarm.begin(Goal::Promotion).unwrap();
     swarm.end_phase().unwrap();
-    let published = Stamp::of_move(swarm.standby().step, "data");
+    let published = Stamp::of_move(swarm.standby().step, &"data".into());
     swarm.describe(2, vec![copy("data", published.id, 2)], &[]);
     swarm.end_phase().unwrap();
     swarm.assert_runs_on(&["app", "db"], "pi2");
@@ -317,7 +314,7 @@ fn a_promotion_aborts_if_data_joins_the_group_while_its_tasks_stop() {
     swarm.create("app", &["data", "new"], |_| {});
     swarm.end_phase().unwrap();
     assert!(
-        swarm.standby().error.contains("\"new\" has joined the group"),
+        swarm.standby().error.cause.contains("\"new\" has joined the group"),
         "{:?}",
         swarm.standby()
     );

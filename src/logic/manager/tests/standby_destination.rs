@@ -41,7 +41,7 @@ fn publishing() -> Swarm {
 }
 
 fn fail_publication(swarm: &mut Swarm) {
-    let (step, error, kind) = (swarm.standby().step, "full".to_owned(), FailureKind::Destination);
+    let (step, error, kind) = (swarm.standby().step, "full".into(), FailureKind::Destination);
     swarm.execute(Command::Standby(StandbyCommand::Abort { step, error, kind })).unwrap();
 }
 
@@ -52,7 +52,7 @@ fn a_copy_is_current_only_while_its_destination_passes_the_check() {
     assert_eq!(swarm.standby().copied.freshness, Freshness::Behind);
     let status = coordinator.status(swarm.0.wall().mono).remove(0);
     assert_eq!((status.rounds, status.can_copy), (2, true));
-    assert!(status.problem.starts_with("a promotion would fail: "), "{status:?}");
+    assert!(status.problem.cause.starts_with("a promotion would fail: "), "{status:?}");
     swarm.coordinate(coordinator, 61, None);
     assert_eq!(swarm.standby().copied.freshness, Freshness::Current);
 }
@@ -68,7 +68,7 @@ fn the_first_copy_waits_until_the_holder_can_store_that_it_has_a_standby() {
     swarm.add_standby("data", 2, None).unwrap();
     swarm.coordinate(coordinator, 5, None);
     let status = coordinator.status(swarm.0.wall().mono).remove(0);
-    assert_eq!(status.problem, "the first copy waits for service db to start");
+    assert_eq!(status.problem.cause, "the first copy waits for service db to start");
     assert_eq!((status.rounds, status.can_copy), (0, true));
     swarm.run_workers();
     swarm.coordinate(coordinator, 5, None);
@@ -97,7 +97,7 @@ fn a_switchover_stops_no_service_if_the_holder_has_lost_its_disk() {
 fn a_rollback_outranks_what_the_standby_has_published() {
     let mut swarm = publishing();
     let old = swarm.standby();
-    swarm.describe(2, vec![copy("data", Stamp::of_move(old.step, "data").id, 2)], &[]);
+    swarm.describe(2, vec![copy("data", Stamp::of_move(old.step, &"data".into()).id, 2)], &[]);
     fail_publication(&mut swarm);
     let claimed = swarm.catalog().claims_by_node()[&NodeId::new(1)]["data"];
     assert_eq!((claimed.stamp, claimed.generation), (Stamp { id: 11, generation: 1 }, 3));

@@ -83,7 +83,7 @@ impl Leader {
         let step = leader.swarm.standby().step;
         leader.swarm.describe(
             2,
-            ["data", "/srv"].map(|it| copy(it, Stamp::of_move(step, it).id, 2)).into(),
+            ["data", "/srv"].map(|it| copy(it, Stamp::of_move(step, &it.into()).id, 2)).into(),
             &[],
         );
         assert!(!leader.renames_bind());
@@ -119,7 +119,7 @@ fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round()
         let mut leader = Leader::verifying();
         leader.swarm.0.manager.config.feature_level = ERROR_KIND_LEVEL;
         leader.swarm.execute(Command::FinalizeUpgrade(ERROR_KIND_LEVEL)).unwrap();
-        leader.end(Some(Failure::Refused(NodeId::new(node), kind, text.to_owned())));
+        leader.end(Some(Failure::Refused(NodeId::new(node), kind, text.into())));
         if !aborts {
             assert_eq!(leader.finish(None), Action::OnHolder(NodeAction::CheckDisk));
         }
@@ -135,9 +135,9 @@ fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round()
 fn a_cluster_below_level_12_stores_no_kind() {
     let mut swarm = Swarm::with_standby(None);
     swarm.begin(Goal::Switchover).unwrap();
-    let (step, error, kind) = (swarm.standby().step, "e".to_owned(), FailureKind::Cancelled);
+    let (step, error, kind) = (swarm.standby().step, "e".into(), FailureKind::Cancelled);
     swarm.execute(Command::Standby(StandbyCommand::Abort { step, error, kind })).unwrap();
-    assert_eq!((swarm.standby().error.as_str(), swarm.standby().error_kind), ("e", None));
+    assert_eq!((swarm.standby().error.cause.as_str(), swarm.standby().error_kind), ("e", None));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn the_old_bind_keeps_its_name_until_its_node_has_responded() {
         );
         let record = leader.swarm.standby();
         assert_eq!(
-            (record.state().as_str(), record.error.contains("no space")),
+            (record.state().as_str(), record.error.cause.contains("no space")),
             (state, refusal.is_some())
         );
         assert!(leader.renames_bind());
@@ -176,7 +176,7 @@ fn the_history_outlasts_an_outage_of_the_new_holder() {
     leader.finish(Some("the history has not arrived"));
     assert_eq!(leader.swarm.standby().phase, Phase::Reversing);
     let problem = leader.coordinator.status(leader.swarm.0.wall().mono).remove(0).problem;
-    assert!(problem.contains("'skep volume release --to pi1 /srv' and"), "{problem}");
+    assert!(problem.to_string().contains("'skep volume release --to pi1 /srv' and"), "{problem}");
     let plan = takeover::plan(leader.swarm.0.manager.store(), NodeId::new(1), &<_>::default());
     assert_eq!((plan.promotions.len(), plan.stranded.len()), (1, 0));
 }
@@ -200,7 +200,7 @@ fn a_shutdown_aborts_a_switchover() {
     let mut leader = Leader::verifying();
     leader.round(None);
     assert_eq!(leader.shut_down(1, 7), Ok(false));
-    assert_eq!(leader.swarm.standby().error, "pi1 has shut down");
+    assert_eq!(leader.swarm.standby().error.cause, "pi1 has shut down");
     leader.round(None);
     assert_eq!(leader.shut_down(1, 7), Ok(true));
 }

@@ -7,6 +7,7 @@ use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;
 use skep_model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
+use skep_model::problem::Problem;
 use skep_model::service::sharing::Share;
 use skep_model::service::{Mode, RestartCondition, ServiceSpec};
 use skep_model::status::Wait;
@@ -84,7 +85,7 @@ impl Swarm {
         removed: &[u64],
         feature_level: u32,
     ) {
-        let (binds, volumes) = volumes.into_iter().partition(|it| it.name.starts_with('/'));
+        let (binds, volumes) = volumes.into_iter().partition(|it| it.name.is_bind());
         let description = NodeDescription {
             binds,
             devices: Vec::from_iter((id == 1).then(|| "/dev/stick".to_owned())),
@@ -210,7 +211,7 @@ impl Swarm {
 
     /// The nodes with claims on the volume, and those whose copy is released.
     pub(super) fn claims(&self, volume: &str) -> (Vec<u128>, Vec<u128>) {
-        let record = self.0.manager.store().volume(volume);
+        let record = self.0.manager.store().volume(&volume.into());
         let claimed = record.claims.iter().map(|claim| claim.node.0.0).collect();
         (claimed, record.released.iter().map(|node| node.0.0).collect())
     }
@@ -235,7 +236,8 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
         // Until the address is free, a disconnected worker could restart the task.
         swarm.report(NodeId::new(1), old.id, state, Vec::new());
         let limit = Span::from_secs(60) + old.spec.container.stop_grace.unwrap_or(Span::ZERO);
-        assert_eq!(swarm.step(), Step::WaitUpTo("service db is stopping".into(), limit));
+        let reason = Problem::new("service db is stopping").about("db");
+        assert_eq!(swarm.step(), Step::WaitUpTo(reason, limit));
         assert!(swarm.advance(Phase::Stopping).is_err());
     }
     swarm.run_workers();
@@ -313,7 +315,7 @@ fn a_move_waits_until_its_service_runs_on_the_target() {
         (
             "it waits for its data after a reboot",
             |_, new| {
-                let wait = Wait::Data { name: "data".to_owned(), mismatch: Mismatch::Outdated };
+                let wait = Wait::Data { name: "data".into(), mismatch: Mismatch::Outdated };
                 wait.message().clone_into(&mut new.status.message);
                 report(new, Running)
             },
@@ -360,7 +362,7 @@ fn an_abort_in_any_phase_before_publication_restarts_the_task_on_the_source() {
         );
         swarm.advance(Phase::Aborting).unwrap();
         let ended = swarm.current();
-        assert_eq!((ended.phase, ended.error.as_str()), (Phase::Failed, "it was cancelled"));
+        assert_eq!((ended.phase, ended.error.cause.as_str()), (Phase::Failed, "it was cancelled"));
     }
 }
 
@@ -409,7 +411,7 @@ fn a_release_returns_to_the_source_if_the_target_is_lost_after_the_switch() {
         swarm.advance_to(Phase::Published);
         if is_removed {
             swarm.execute(Command::RemoveNode { id: NodeId::new(2), force: true }).unwrap();
-            let (id, phase, error) = (swarm.current().id, Phase::Published, String::new());
+            let (id, phase, error) = (swarm.current().id, Phase::Published, Problem::default());
             swarm.execute(Command::MoveVolume(MoveCommand::Abort { id, phase, error })).unwrap();
         } else {
             swarm.set_availability(2, Availability::Drain);
@@ -501,7 +503,10 @@ fn a_move_is_refused_or_aborted_if_the_tasks_could_not_follow() {
         prepare(&mut swarm);
         swarm.advance(Phase::Copying).unwrap();
         let aborted = swarm.current();
-        assert!(aborted.phase == Phase::Aborting && aborted.error.contains(reason), "{aborted:?}");
+        assert!(
+            aborted.phase == Phase::Aborting && aborted.error.to_string().contains(reason),
+            "{aborted:?}"
+        );
         let (from, to) = (Some(aborted.from), Some(aborted.to));
         let again = MoveCommand::Start { volume: "data".into(), from, to };
         let refused = swarm.execute(Command::MoveVolume(again)).unwrap_err();

@@ -19,6 +19,7 @@ use skep_model::as_written::AsWritten;
 use skep_model::cluster::ClusterSpec;
 use skep_model::cluster::Fence;
 use skep_model::container::{ContainerStanding, ReplicaCommand};
+use skep_model::data_name::DataName;
 use skep_model::fixture as sample;
 use skep_model::network::{Network, NetworkSpec};
 use skep_model::node::{Node, Role};
@@ -152,7 +153,7 @@ fn commands() -> Vec<Command> {
 }
 
 fn level_2_commands() -> Vec<Command> {
-    vec![Command::FinalizeUpgrade(2), Command::ReleaseVolume("data".to_owned())]
+    vec![Command::FinalizeUpgrade(2), Command::ReleaseVolume("data".into())]
 }
 
 fn level_2_task() -> Task {
@@ -183,23 +184,23 @@ fn level_2_node() -> Node {
     let mut node = sample::node();
     node.description.feature_level = Some(2);
     node.description.volumes =
-        Some(vec![NodeVolume { name: "data".to_owned(), local: true, ..<_>::default() }]);
+        Some(vec![NodeVolume { name: "data".into(), local: true, ..<_>::default() }]);
     node
 }
 
 fn errors() -> Vec<CommandError> {
     let reason = || "reason".to_owned();
     vec![
-        CommandError::NotFound(reason()),
-        CommandError::Conflict(reason()),
-        CommandError::Invalid(reason()),
-        CommandError::Unimplemented(reason()),
+        CommandError::NotFound(reason().into()),
+        CommandError::Conflict(reason().into()),
+        CommandError::Invalid(reason().into()),
+        CommandError::Unimplemented(reason().into()),
         CommandError::OutOfSequence,
-        CommandError::Storage(reason()),
-        CommandError::Busy(reason()),
+        CommandError::Storage(reason().into()),
+        CommandError::Busy(reason().into()),
         CommandError::NotLeader { leader: Some(NodeId::new(2)) },
         CommandError::Unavailable,
-        CommandError::Precondition(reason()),
+        CommandError::Precondition(reason().into()),
     ]
 }
 
@@ -411,9 +412,9 @@ const MOVE_PHASES: [Phase; 7] = [
 
 fn move_commands() -> Vec<MoveCommand> {
     vec![
-        MoveCommand::Start { volume: "data".to_owned(), from: None, to: Some(NodeId::new(3)) },
+        MoveCommand::Start { volume: "data".into(), from: None, to: Some(NodeId::new(3)) },
         MoveCommand::Advance { id: 300, phase: Phase::Stopping },
-        MoveCommand::Abort { id: 300, phase: Phase::Committed, error: "reason".to_owned() },
+        MoveCommand::Abort { id: 300, phase: Phase::Committed, error: "reason".into() },
         MoveCommand::Cancel { id: 300 },
     ]
 }
@@ -434,14 +435,14 @@ fn level_5_messages() {
     for phase in MOVE_PHASES {
         let record = VolumeMove {
             id: 300,
-            volumes: vec!["data".to_owned(), "wal".to_owned()],
+            volumes: vec!["data".into(), "wal".into()],
             services: vec!["db".to_owned()],
             from: NodeId::new(2),
             from_name: "pi2".to_owned(),
             to: NodeId::new(3),
             to_name: "pi3".to_owned(),
             phase,
-            error: "reason".to_owned(),
+            error: "reason".into(),
         };
         let name = format!("volume-move.{}", phase.as_str());
         let encode = |it: &VolumeMove, _| it.encode().map_err(CodecError::Wire);
@@ -453,8 +454,8 @@ fn level_5_messages() {
 fn claim_commands() -> Vec<ClaimCommand> {
     let (node, service) = (NodeId::new(3), "db".to_owned());
     vec![
-        ClaimCommand::Choose { name: "data".to_owned(), node },
-        ClaimCommand::Bind { path: "/srv/db".to_owned(), service, node: Some(node) },
+        ClaimCommand::Choose { name: "data".into(), node },
+        ClaimCommand::Bind { path: "/srv/db".into(), service, node: Some(node) },
     ]
 }
 
@@ -470,13 +471,13 @@ fn level_7_messages() {
     let claimed = ClaimedCopy { stamp, generation: 3, ..<_>::default() };
 
     let plain = assignments(sample::task());
-    let sent = Assignments { claims: Some([("data".to_owned(), claimed)].into()), ..plain.clone() };
+    let sent = Assignments { claims: Some([("data".into(), claimed)].into()), ..plain.clone() };
     assert_eq!(wire::encode_assignments(&sent, 6), wire::encode_assignments(&plain, 6));
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
 
     let mut node = level_2_node();
     let volume = NodeVolume {
-        name: "data".to_owned(),
+        name: "data".into(),
         local: true,
         stamp,
         image_path: image_path.clone(),
@@ -543,11 +544,11 @@ fn standby_record(phase: standby::Phase) -> Standby {
     };
     let copied = Copied {
         holder: NodeId::new(2),
-        data: vec!["/srv/db".to_owned(), "data".to_owned()],
+        data: vec!["/srv/db".into(), "data".into()],
         images: [("db".to_owned(), "postgres".to_owned())].into(),
         freshness: Freshness::Current,
     };
-    let (name, node, error) = ("data".to_owned(), NodeId::new(3), "reason".to_owned());
+    let (name, node, error) = ("data".into(), NodeId::new(3), "reason".into());
     Standby {
         wanted: Vec::new(),
         id: 300,
@@ -612,7 +613,7 @@ fn level_9_messages() {
         has_standby: true,
         ..<_>::default()
     };
-    let claims = Some([("data".to_owned(), claimed)].into());
+    let claims = Some([("data".into(), claimed)].into());
     let sent = Assignments { claims, ..assignments(sample::task()) };
     assert_eq!(wire::encode_assignments(&sent, 8), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
@@ -657,7 +658,7 @@ fn an_older_peer_never_receives_a_newer_format() {
 
 #[test]
 fn level_11_messages() {
-    let (mut golden, path) = (Golden::new(11), "/srv/db".to_owned());
+    let (mut golden, path) = (Golden::new(11), DataName::new("/srv/db"));
     let record =
         Standby { excluded: vec![path.clone()], ..standby_record(standby::Phase::Copying) };
     let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
@@ -727,7 +728,7 @@ fn level_12_messages() {
     let abort =
         |kind| Command::Standby(StandbyCommand::Abort { step: 301, error: "e".into(), kind });
     golden.add_command(abort(Cancelled));
-    let (name, wanted) = ("data".to_owned(), vec!["/shop/Caddyfile".to_owned()]);
+    let (name, wanted) = (DataName::new("data"), vec![DataName::new("/shop/Caddyfile")]);
     let record = Standby { wanted: wanted.clone(), ..standby_record(standby::Phase::Copying) };
     let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
     golden

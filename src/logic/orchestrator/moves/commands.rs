@@ -2,11 +2,11 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
-use skep_model::volume::describe;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::{
-    EPOCH_SHIFT, ERROR_BYTES_MAX, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX,
-    VolumeMove,
+    EPOCH_SHIFT, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX, VolumeMove,
 };
 
 use super::plan;
@@ -33,7 +33,9 @@ pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<
     match command {
         MoveCommand::Start { volume, from, to } => {
             start(tx, &volume, from, to).map_err(|reason| {
-                CommandError::Conflict(format!("cannot move {}: {reason}", describe(&volume)))
+                CommandError::Conflict(
+                    reason.prefixed(format!("cannot move {}: ", volume.describe())).about(&volume),
+                )
             })?
         }
         MoveCommand::Advance { id, phase } => advance(tx, find(tx, id, Some(phase))?)?,
@@ -42,14 +44,17 @@ pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<
             let current = find(tx, id, None)?;
             match current.phase {
                 Phase::Published => {
-                    return Err(CommandError::Conflict(format!(
-                        "the move cannot be cancelled, because the data is already in use on {}: \
-                         move it back when the move has completed",
-                        current.to_name
-                    )));
+                    return Err(CommandError::Conflict(
+                        format!(
+                            "the move cannot be cancelled, because the data is already in use on \
+                             {}: move it back when the move has completed",
+                            current.to_name
+                        )
+                        .into(),
+                    ));
                 }
                 Phase::Aborting => return Err(CommandError::OutOfSequence),
-                _ => abort(tx, current, "it was cancelled".to_owned())?,
+                _ => abort(tx, current, "it was cancelled".into())?,
             }
         }
     }
@@ -58,20 +63,21 @@ pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<
 
 fn start(
     tx: &mut Transaction<'_>,
-    volume: &str,
+    volume: &DataName,
     from: Option<NodeId>,
     to: Option<NodeId>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     check_unlocked(&tx.data, volume)?;
     if tx.data.moves().iter().filter(|it| !it.phase.is_finished()).count() >= MOVES_MAX {
-        return Err(format!("{MOVES_MAX} moves are in progress: wait for one to finish"));
+        return Err(format!("{MOVES_MAX} moves are in progress: wait for one to finish").into());
     }
     let from = plan::find_source(&tx.data, volume, from)?;
     if to == Some(from) {
-        return Err(format!("it is already on {}", tx.data.node_name(from)));
+        return Err(format!("it is already on {}", tx.data.node_name(from)).into());
     }
     let data = &tx.data;
-    let group = Group::on_node(data, &[volume.to_owned()], from).with_removed_services(data, from);
+    let group =
+        Group::on_node(data, std::slice::from_ref(volume), from).with_removed_services(data, from);
     let to = check_start(data, &group, from, to)?;
     let finished = tx.data.moves().iter().rev().filter(|it| it.phase.is_finished());
     let obsolete: Vec<u64> = finished.skip(HISTORY_MAX).map(|it| it.id).collect();
@@ -87,7 +93,7 @@ fn start(
         to,
         to_name: tx.data.node_name(to),
         phase: Phase::Copying,
-        error: String::new(),
+        error: Problem::default(),
     };
     new.encode().map_err(|error| error.to_string())?;
     tx.set_move(id, Some(new));
@@ -100,7 +106,7 @@ pub(crate) fn check_start(
     group: &Group<'_>,
     from: NodeId,
     to: Option<NodeId>,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, Problem> {
     plan::check_node(data, from)?;
     plan::check_source(data, group, from)?;
     group.names.iter().try_for_each(|name| standby::check_intact(data, name, from))?;
@@ -110,9 +116,9 @@ pub(crate) fn check_start(
     plan::check_target(data, group, from, to).map(|()| to)
 }
 
-fn check_unlocked(data: &Catalog<'_>, volume: &str) -> Result<(), String> {
+fn check_unlocked(data: &Catalog<'_>, volume: &DataName) -> Result<(), Problem> {
     data.move_of(volume)
-        .map_or(Ok(()), |it| Err(format!("{}: see 'skep volume move --list'", it.describe(volume))))
+        .map_or(Ok(()), |it| Err(it.describe(volume).run("see", "skep volume move --list")))
 }
 
 fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), CommandError> {
@@ -122,7 +128,8 @@ fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), Comm
         return abort(tx, current, reason);
     }
     if current.phase == Phase::Committed && was_aborted(tx, &current) {
-        let reason = format!("the copy on {} was used after it was copied", current.from_name);
+        let reason =
+            Problem::new(format!("the copy on {} was used after it was copied", current.from_name));
         return abort(tx, current, reason);
     }
     current.phase = match current.phase {
@@ -143,13 +150,17 @@ fn advance(tx: &mut Transaction<'_>, mut current: VolumeMove) -> Result<(), Comm
 }
 
 /// Checks that changes of services and nodes since the start have not invalidated the move.
-fn check_plan(tx: &Transaction<'_>, current: &VolumeMove) -> Result<(), String> {
+fn check_plan(tx: &Transaction<'_>, current: &VolumeMove) -> Result<(), Problem> {
     let (data, from) = (&tx.data, current.from);
     current.volumes.iter().try_for_each(|it| plan::find_source(data, it, Some(from)).map(drop))?;
     let group = Group::on_node(data, &current.volumes, from);
     plan::check_source(data, &group, from)?;
     if let Some(new) = group.names.iter().find(|name| !current.covers(name)) {
-        return Err(format!("a service now also needs {}: start the move again", describe(new)));
+        return Err(Problem::new(format!(
+            "a service now also needs {}: start the move again",
+            new.describe()
+        ))
+        .about(new));
     }
     if current.phase == Phase::Copying {
         group.check_updates(data)?;
@@ -162,9 +173,9 @@ fn check_plan(tx: &Transaction<'_>, current: &VolumeMove) -> Result<(), String> 
 fn abort(
     tx: &mut Transaction<'_>,
     mut current: VolumeMove,
-    mut error: String,
+    error: Problem,
 ) -> Result<(), CommandError> {
-    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    let error = tx.data.stored_error(error);
     if current.phase == Phase::Committed && is_only_on_target(tx, &current) {
         tx.set_move(current.id, Some(VolumeMove { phase: Phase::Published, ..current }));
         return Ok(());
@@ -173,12 +184,16 @@ fn abort(
         let has_source = plan::check_node(&tx.data, current.from).is_ok()
             && tx.store.node(current.from).is_some_and(|node| !lacks_volumes(node, &current));
         if !has_source && tx.store.node(current.to).is_some() {
-            return Err(CommandError::Conflict(format!(
-                "the move cannot be cancelled while {} or its copy is unavailable, because {} \
-                 may have the only copy; if both have lost the volume, run 'skep volume release' \
-                 for it",
-                current.from_name, current.to_name
-            )));
+            return Err(CommandError::Conflict(
+                Problem::new(format!(
+                    "the move cannot be cancelled while {} or its copy is unavailable, because {} \
+                     may have the only copy",
+                    current.from_name, current.to_name
+                ))
+                .separated_by("; ")
+                .mention("if both have lost the volume, run", "skep volume release")
+                .advise(" for it"),
+            ));
         }
         tx.data.switch(&current.volumes, current.to, current.from, None);
     }
@@ -200,7 +215,7 @@ fn abort(
 /// Whether the source has lost its copies, and the target has used those of this move. The store has
 /// then lost the end of the move, which the target can no longer repeat.
 fn is_only_on_target(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
-    let was_used = |name: &String| {
+    let was_used = |name: &DataName| {
         let stamp = tx.data.reported(current.to, name).map(|it| it.stamp);
         stamp.is_some_and(|it| it.id == Stamp::of_move(current.id, name).id && it.generation > 0)
     };
@@ -211,7 +226,7 @@ fn is_only_on_target(tx: &Transaction<'_>, current: &VolumeMove) -> bool {
 /// Aborts a published move whose new copy the user has released, so that the old copy stays.
 pub(in crate::orchestrator) fn abort_released(tx: &mut Transaction<'_>, current: VolumeMove) {
     restore_source(tx, &current);
-    let error = format!("the copy on {} was released", current.to_name);
+    let error = Problem::new(format!("the copy on {} was released", current.to_name));
     tx.set_move(current.id, Some(VolumeMove { phase: Phase::Aborting, error, ..current }));
 }
 

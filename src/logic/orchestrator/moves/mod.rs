@@ -7,6 +7,7 @@ mod commands;
 mod plan;
 
 use skep_base::time::Span;
+use skep_model::problem::Problem;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume_move::{Phase, VolumeMove};
 
@@ -46,7 +47,7 @@ pub(super) fn delays_drain(tx: &Transaction<'_>, task: &Task) -> bool {
 }
 
 /// Why a task must not be assigned yet. `task.node` is the node that it would get, if that is known.
-pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<Problem> {
     let moving = mounted_names(task).find_map(|name| {
         let current = tx.data.move_of(&name)?;
         let is_blocked = if current.phase.blocks_tasks() {

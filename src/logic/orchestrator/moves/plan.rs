@@ -12,12 +12,12 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::label;
-use skep_model::local_data::contains;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::service::{Mount, Service};
 use skep_model::task::Task;
-use skep_model::volume::{describe, is_bind};
 use skep_model::volume_copy::BIND_LEVEL;
 use skep_model::volume_move::LEVEL;
 
@@ -33,9 +33,9 @@ const REJECTIONS_MAX: usize = 3;
 /// `--from`, which the user needs if several nodes have a current copy.
 pub(super) fn find_source(
     catalog: &Catalog<'_>,
-    name: &str,
+    name: &DataName,
     requested: Option<NodeId>,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, Problem> {
     let holders = current_holders(catalog, name)?;
     let hosts = catalog.node_names(&holders);
     let source = match (requested, &holders[..]) {
@@ -43,33 +43,37 @@ pub(super) fn find_source(
             return Err(format!(
                 "its current data is on {hosts}, not on {}",
                 catalog.node_name(node)
-            ));
+            )
+            .into());
         }
         (Some(node), _) | (None, &[node]) => node,
-        (None, _) => return Err(format!("it exists on {hosts}: choose one with --from")),
+        (None, _) => return Err(format!("it exists on {hosts}: choose one with --from").into()),
     };
     if catalog.is_remote(source, name) {
-        return Err(format!(
+        return Err(Problem::new(format!(
             "volume {name:?} has driver options, so skep does not store its data: attach its \
              device to the other node"
-        ));
+        ))
+        .about(name));
     }
     Ok(source)
 }
 
 /// The nodes on which `name` is claimed, or else those with a copy of the volume. Never empty.
-fn current_holders(catalog: &Catalog<'_>, name: &str) -> Result<Vec<NodeId>, String> {
+fn current_holders(catalog: &Catalog<'_>, name: &DataName) -> Result<Vec<NodeId>, Problem> {
     let claimed: BTreeSet<NodeId> =
         catalog.record(name).claims.iter().map(|claim| claim.node).collect();
     if !claimed.is_empty() {
         return Ok(Vec::from_iter(claimed));
     }
-    if is_bind(name) {
-        return Err("no service has claimed it: see 'skep volume ls --binds'".into());
+    if name.is_bind() {
+        return Err(Problem::new("no service has claimed it").run("see", "skep volume ls --binds"));
     }
     let copies = catalog.copies(name);
     if copies.is_empty() {
-        return Err("no node has a current copy of it: see 'skep volume ls --cluster'".into());
+        return Err(
+            Problem::new("no node has a current copy of it").run("see", "skep volume ls --cluster")
+        );
     }
     Ok(copies)
 }
@@ -79,7 +83,7 @@ pub(super) fn check_source(
     catalog: &Catalog<'_>,
     group: &Group<'_>,
     from: NodeId,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     group.check_copyable()?;
     // A move raises the copy's generation, so an outdated copy would then count as the newest.
     if let Some(problem) = group.names.iter().find_map(|name| catalog.problem(name, from)) {
@@ -96,14 +100,15 @@ fn check_follows(
     group: &Group<'_>,
     service: &Service,
     from: NodeId,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let spec = &service.spec;
     let is_member = group.services().any(|member| member.id == service.id);
     if is_member && label::PINNED_NODE.get(&spec.labels) == Some(from) {
-        return Err(format!(
+        return Err(Problem::new(format!(
             "an earlier deploy has pinned service {} to its node: deploy its stack again",
             spec.name
-        ));
+        ))
+        .about(&spec.name));
     }
     // The service does not follow these mounts to another node.
     let task = Task { node: Some(from), ..sample_task(service, 1) };
@@ -114,15 +119,18 @@ fn check_follows(
     let binds_of_non_member =
         mounts.filter(|mount| !is_member && !mount.read_only).filter_map(Mount::host_path);
     let mut names = unpinned_volumes.chain(binds_of_non_member);
-    let is_moved = |name: &String| group.names.iter().any(|moved| contains(moved, name));
+    let is_moved = |name: &DataName| group.names.iter().any(|moved| moved.contains(name));
     match names.find(|name| is_moved(name) && uses_copy(catalog, service, name, from)) {
         None => Ok(()),
-        Some(name) => Err(format!(
-            "service {} has a separate {} on each node that it runs on: copy the files with 'skep \
-             volume export' and 'skep volume import'",
+        Some(name) => Err(Problem::new(format!(
+            "service {} has a separate {} on each node that it runs on",
             spec.name,
-            describe(&name)
-        )),
+            name.describe()
+        ))
+        .about(&spec.name)
+        .about(&name)
+        .mention("copy the files with", "skep volume export")
+        .mention(" and", "skep volume import")),
     }
 }
 
@@ -133,30 +141,37 @@ pub(super) fn check_target(
     group: &Group<'_>,
     from: NodeId,
     to: NodeId,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     check_node(catalog, to)?;
     for name in &group.names {
         standby::check_move(catalog, name, to)?;
-        if is_bind(name) && !catalog.has_level(BIND_LEVEL, &[from, to]) {
-            return Err(format!(
-                "moving {name:?} needs feature level {BIND_LEVEL} on both nodes: upgrade them, or {}",
-                catalog.relocation(name, from, Some(to))
-            ));
+        if name.is_bind() && !catalog.has_level(BIND_LEVEL, &[from, to]) {
+            let problem = Problem::new(format!(
+                "moving {name:?} needs feature level {BIND_LEVEL} on both nodes"
+            ))
+            .about(name);
+            let relocation = catalog.relocation(name, from, Some(to));
+            return Err(relocation.mention(problem, "upgrade them, or "));
         }
         if let Some(task) = task_mounting(catalog, to, name) {
             let (service, host) = (&task.service_name, catalog.node_name(to));
-            return Err(format!("service {service} has its own {} on {host}", describe(name)));
+            return Err(Problem::new(format!(
+                "service {service} has its own {} on {host}",
+                name.describe()
+            ))
+            .about(service)
+            .about(name));
         }
     }
     group.check_target(catalog, to)
 }
 
 /// An unfinished task on the node that mounts `name`, or a path inside it.
-fn task_mounting<'a>(catalog: &Catalog<'a>, node: NodeId, name: &str) -> Option<&'a Task> {
+fn task_mounting<'a>(catalog: &Catalog<'a>, node: NodeId, name: &DataName) -> Option<&'a Task> {
     let mut unfinished =
         catalog.store.tasks_of_node(node).filter(|task| !task.status.state.is_terminal());
     unfinished
-        .find(|task| mounted_names(task).any(|mounted| contains(name, &mounted)))
+        .find(|task| mounted_names(task).any(|mounted| name.contains(&mounted)))
         .map(AsRef::as_ref)
 }
 
@@ -165,7 +180,7 @@ pub(super) fn choose_target(
     catalog: &Catalog<'_>,
     group: &Group<'_>,
     from: NodeId,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, Problem> {
     let others = catalog.store.nodes().map(|node| node.id).filter(|id| *id != from);
     let mut candidates = Vec::from_iter(others);
     candidates.sort_by_cached_key(|node| count_tasks_and_moves(catalog, *node));
@@ -179,8 +194,8 @@ pub(super) fn choose_target(
         }
     }
     rejections.truncate(REJECTIONS_MAX);
-    rejections.insert(0, "no other node can take it".to_owned());
-    Err(rejections.join("; "))
+    rejections.insert(0, "no other node can take it".into());
+    Err(Problem::join(rejections, "; "))
 }
 
 /// The number of a node's active tasks, plus the moves that will bring it more.
@@ -193,21 +208,29 @@ fn count_tasks_and_moves(catalog: &Catalog<'_>, node: NodeId) -> usize {
 
 /// Fails if the node already has a volume with one of the group's names. Only the user may choose
 /// such a node, because the move fails unless that volume is empty.
-fn check_no_copy(catalog: &Catalog<'_>, group: &Group<'_>, node: NodeId) -> Result<(), String> {
-    match group.names.iter().find(|name| !is_bind(name) && catalog.reported(node, name).is_some()) {
-        Some(name) => Err(format!("{} has a volume {name:?}", catalog.node_name(node))),
+fn check_no_copy(catalog: &Catalog<'_>, group: &Group<'_>, node: NodeId) -> Result<(), Problem> {
+    match group.names.iter().find(|name| !name.is_bind() && catalog.reported(node, name).is_some())
+    {
+        Some(name) => {
+            Err(Problem::new(format!("{} has a volume {name:?}", catalog.node_name(node)))
+                .about(name))
+        }
         None => Ok(()),
     }
 }
 
 /// Checks that a node can take part in a transfer now.
-pub(super) fn check_node(catalog: &Catalog<'_>, id: NodeId) -> Result<(), String> {
+pub(super) fn check_node(catalog: &Catalog<'_>, id: NodeId) -> Result<(), Problem> {
     let node =
         catalog.store.node(id).ok_or_else(|| format!("node {id} was removed from the swarm"))?;
-    let problem = match catalog.node_state(id) {
-        NodeState::Ready if node.feature_level() >= LEVEL => return Ok(()),
-        NodeState::Ready => "runs an older release: upgrade skep on that node",
-        _ => "is not connected: try again when 'skep node ls' shows it Ready",
-    };
-    Err(format!("{} {problem}", node.display_name()))
+    let host = node.display_name();
+    match catalog.node_state(id) {
+        NodeState::Ready if node.feature_level() >= LEVEL => Ok(()),
+        NodeState::Ready => {
+            Err(format!("{host} runs an older release: upgrade skep on that node").into())
+        }
+        _ => Err(Problem::new(format!("{host} is not connected"))
+            .mention("try again when", "skep node ls")
+            .advise(" shows it Ready")),
+    }
 }

@@ -1,20 +1,21 @@
 //! Adds standbys and changes their phases. Each command becomes one log entry.
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::lease::Lease;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::standby::{
     FailureKind, Freshness, Goal, Observed, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
     STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
 };
-use skep_model::volume::describe;
-use skep_model::volume_move::{EPOCH_SHIFT, ERROR_BYTES_MAX};
+use skep_model::volume_move::EPOCH_SHIFT;
 
 use crate::command::CommandError;
 use crate::data::Group;
 use crate::data::standby::candidates;
-use crate::data::standby::plan::{self, DISPLACED, Plan, tasks_on_data};
+use crate::data::standby::plan::{self, Plan, displaced, tasks_on_data};
 use crate::data::standby::rollback;
 use crate::orchestrator::transaction::Transaction;
 use crate::restore_state::hold_reason;
@@ -36,8 +37,11 @@ pub(crate) fn execute(
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
     let result = match command {
         Add { name, node, settings, excluded, wanted } => {
-            add(tx, &name, node, settings, excluded, wanted)
-                .map_err(|reason| format!("cannot add a standby for {}: {reason}", describe(&name)))
+            add(tx, &name, node, settings, excluded, wanted).map_err(|reason| {
+                reason
+                    .prefixed(format!("cannot add a standby for {}: ", name.describe()))
+                    .about(&name)
+            })
         }
         Remove { observed, .. } => remove(tx, record?, observed),
         Begin { goal, .. } => {
@@ -53,20 +57,18 @@ pub(crate) fn execute(
 
 fn add(
     tx: &mut Transaction<'_>,
-    name: &str,
+    name: &DataName,
     node: Option<NodeId>,
     settings: Settings,
-    excluded: Option<Vec<String>>,
-    wanted: Vec<String>,
-) -> Result<(), String> {
+    excluded: Option<Vec<DataName>>,
+    wanted: Vec<DataName>,
+) -> Result<(), Problem> {
     settings.check()?;
     if !wanted.is_empty() && !tx.data.has_level(PROJECT_LEVEL, &[]) {
-        return Err(format!("that needs feature level {PROJECT_LEVEL}: see 'skep help upgrading'"));
+        return Err(explain_level("that", PROJECT_LEVEL));
     }
     if settings.start_alone_after.is_some() && !tx.data.has_level(START_ALONE_LEVEL, &[]) {
-        return Err(format!(
-            "--start-alone-after needs feature level {START_ALONE_LEVEL}: see 'skep help upgrading'"
-        ));
+        return Err(explain_level("--start-alone-after", START_ALONE_LEVEL));
     }
     let (lost, mut existing): (Vec<_>, Vec<_>) = tx
         .data
@@ -97,7 +99,7 @@ fn add(
         return change_settings(tx, existing, settings);
     }
     if tx.data.standbys().len() >= STANDBYS_MAX {
-        return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one"));
+        return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one").into());
     }
     let record =
         candidates::find(&tx.data, name, node, &excluded.unwrap_or_default(), &wanted)?.remove(0);
@@ -109,16 +111,16 @@ fn change_settings(
     tx: &mut Transaction<'_>,
     records: Vec<Standby>,
     settings: Settings,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     let is_displaced = |it: &Standby| {
         it.phase == Phase::Copying && Plan::of(&tx.data, it).wanted.holder == it.node
     };
     if records.iter().all(is_displaced) {
-        return Err(DISPLACED.to_owned());
+        return Err(displaced());
     }
     records.into_iter().try_for_each(|mut it| {
         if it.phase == Phase::Copying {
-            it.error.clear();
+            it.error = Problem::default();
         }
         put(tx, Standby { settings, is_unconfirmed: false, ..it })
     })
@@ -128,20 +130,25 @@ fn remove(
     tx: &mut Transaction<'_>,
     record: Standby,
     observed: Option<Observed>,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     if record.phase != Phase::Removing && observed.is_some_and(|it| it != record.observed()) {
-        return Err(format!(
-            "the standby has changed since the removal was requested, and is now {}: see 'skep \
-             volume standby ls', and run the command again",
+        return Err(Problem::new(format!(
+            "the standby has changed since the removal was requested, and is now {}",
             record.state()
-        ));
+        ))
+        .mention("see", "skep volume standby ls")
+        .advise(", and run the command again"));
     }
     match record.phase {
-        Phase::Restoring => Err("a restore is changing the files, and only the standby has a complete copy: wait for the restore, or promote the standby".to_owned()),
+        Phase::Restoring => Err("a restore is changing the files, and only the standby has a \
+                                 complete copy: wait for the restore, or promote the standby"
+            .into()),
         Phase::Publishing if record.error.is_empty() => Err(format!(
-            "the standby is being promoted, and services need its copy: wait for {}, or remove that node if it is lost",
+            "the standby is being promoted, and services need its copy: wait for {}, or remove \
+             that node if it is lost",
             tx.data.node_name(record.node)
-        )),
+        )
+        .into()),
         // The claims name this copy, so its files stay.
         Phase::Publishing => {
             tx.set_standby(record.id, None);
@@ -151,20 +158,18 @@ fn remove(
     }
 }
 
-fn promote_damaged(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+fn promote_damaged(tx: &mut Transaction<'_>, record: Standby) -> Result<(), Problem> {
     if !tx.data.has_level(PROMOTION_KIND_LEVEL, &[record.node]) {
-        return Err(format!(
-            "--allow-damaged needs feature level {PROMOTION_KIND_LEVEL}: see 'skep help upgrading'"
-        ));
+        return Err(explain_level("--allow-damaged", PROMOTION_KIND_LEVEL));
     }
-    let record = Standby { promotion: PromotionKind::Damaged, error: String::new(), ..record };
+    let record = Standby { promotion: PromotionKind::Damaged, error: Problem::default(), ..record };
     match record.phase {
         Phase::Stopping(Goal::Promotion) | Phase::Publishing => put(tx, record),
         _ => begin(tx, record, Goal::Promotion),
     }
 }
 
-fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), String> {
+fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), Problem> {
     // Even a connected holder may be unable to finish a restore. Its files may be a mixture, so it
     // gets no last round.
     let is_stranded = record.phase == Phase::Restoring && goal == Goal::Promotion;
@@ -174,10 +179,13 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
             | (Phase::Verifying, Goal::Promotion | Goal::Failover)
     );
     if record.phase != Phase::Copying && !is_stranded && !is_forced {
-        return Err(format!("the standby is {}: see 'skep volume standby ls'", record.state()));
+        return Err(Problem::new(format!("the standby is {}", record.state()))
+            .run("see", "skep volume standby ls"));
     }
     if record.copied.freshness == Freshness::Incomplete {
-        return Err("the first copy is not complete: see 'skep volume standby ls'".to_owned());
+        return Err(
+            Problem::new("the first copy is not complete").run("see", "skep volume standby ls")
+        );
     }
     prepare(tx, &mut record, goal)?;
     if goal == Goal::Switchover
@@ -193,13 +201,13 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
 }
 
 /// Checks that tasks may stop for this goal, and gives the record the current holder and data.
-fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(), String> {
+fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(), Problem> {
     let plan = Plan::of(&tx.data, record);
     check_ready(tx, record.node)?;
     let problem = match goal {
         Goal::Promotion => plan.promotion_problem.clone().or(plan.split_problem()),
         Goal::Failover if record.settings.failover_after.is_none() => {
-            Some("automatic failover is off".to_owned())
+            Some("automatic failover is off".into())
         }
         Goal::Failover => plan.failover_problem(record),
         Goal::Switchover | Goal::Restore(_) => {
@@ -217,25 +225,26 @@ fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(),
     problem.or_else(|| check_holds(tx, record, plan.wanted.holder)).map_or(Ok(()), Err)?;
     // The user has chosen this node, so it gets a last round if that is possible.
     record.is_unconfirmed &= record.copied.holder != plan.wanted.holder;
-    (record.copied.holder, record.error) = (plan.wanted.holder, String::new());
+    (record.copied.holder, record.error) = (plan.wanted.holder, Problem::default());
     Ok(())
 }
 
 /// The orchestrator would not stop the task of a held service.
-fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option<String> {
+fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option<Problem> {
     check_ready(tx, holder).ok()?;
     tx.store.tasks_of_node(holder).filter(|it| it.is_active()).find_map(|task| {
         let service = tx.service_of(task).filter(|it| hold_reason(it).is_some())?;
         let name = &service.spec.name;
         super::uses(Some(service), task, record).then(|| {
-            format!(
+            Problem::new(format!(
                 "service {name} is held since the swarm was restored: deploy or update it first"
-            )
+            ))
+            .about(name)
         })
     })
 }
 
-fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> {
+fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), Problem> {
     let holder = record.copied.holder;
     match record.phase {
         Phase::Verifying => {
@@ -260,7 +269,9 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             if let Some(service) =
                 plan.running.filter(|_| has_lease || check_ready(tx, holder).is_ok()).or(unfenced)
             {
-                return Err(format!("service {service} may still be running"));
+                return Err(
+                    Problem::new(format!("service {service} may still be running")).about(service)
+                );
             }
             match (goal, plan.promotion_problem) {
                 (Goal::Restore(_), _) => enter(tx, record, Phase::Restoring),
@@ -271,7 +282,7 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
         Phase::Publishing => {
             tx.set_standby(record.id, None);
             (record.id, record.copied.holder, record.node) = (next_step(tx), record.node, holder);
-            (record.copied.freshness, record.error) = (Freshness::Incomplete, String::new());
+            (record.copied.freshness, record.error) = (Freshness::Incomplete, Problem::default());
             let is_planned = record.promotion == PromotionKind::Planned;
             let phase = if is_planned { Phase::Reversing } else { Phase::Copying };
             enter(tx, Standby { is_unconfirmed: false, ..record }, phase)
@@ -282,13 +293,13 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> 
             enter(tx, record, Phase::Copying)
         }
         Phase::Copying | Phase::Restoring | Phase::Removing => {
-            abort(tx, record, FailureKind::Other, String::new())
+            abort(tx, record, FailureKind::Other, Problem::default())
         }
     }
 }
 
 /// Gives the standby the claims and a new generation, and releases the holder's copies.
-fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), Problem> {
     let (from, to) = (record.copied.holder, record.node);
     shorten_expired_leases(tx, &record);
     let (step, host) = (next_step(tx), tx.data.node_name(to));
@@ -307,14 +318,14 @@ fn switch_claims(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String
 }
 
 /// The data of the group on this node that the standby leaves out.
-fn excluded_data(tx: &Transaction<'_>, record: &Standby, node: NodeId) -> Vec<String> {
+fn excluded_data(tx: &Transaction<'_>, record: &Standby, node: NodeId) -> Vec<DataName> {
     let mut excluded = Group::on_node(&tx.data, &record.named_data(), node).names;
     excluded.retain(|name| record.excludes(name) && !record.covers(name));
     excluded
 }
 
 /// Undoes [`switch_claims`], as [`rollback`] describes.
-fn roll_back(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), String> {
+fn roll_back(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), Problem> {
     let (holder, host) = (record.copied.holder, tx.data.node_name(record.copied.holder));
     let excluded = excluded_data(tx, &record, record.node);
     tx.data.switch(&record.copied.data, record.node, holder, None);
@@ -348,9 +359,9 @@ fn abort(
     tx: &mut Transaction<'_>,
     mut record: Standby,
     kind: FailureKind,
-    mut error: String,
-) -> Result<(), String> {
-    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    error: Problem,
+) -> Result<(), Problem> {
+    let error = tx.data.stored_error(error);
     record.error_kind = tx.data.has_level(kind.level(), &[]).then_some(kind);
     if rollback::is_possible(&tx.data, &record) && check_ready(tx, record.copied.holder).is_ok() {
         return roll_back(tx, Standby { error, ..record });
@@ -368,25 +379,31 @@ fn abort(
     }
 }
 
-fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), String> {
+/// The refusal of a feature that the cluster's level does not have.
+fn explain_level(feature: &str, level: u32) -> Problem {
+    Problem::new(format!("{feature} needs feature level {level}")).run("see", "skep help upgrading")
+}
+
+fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), Problem> {
     if tx.store.node(node).is_some() && tx.node_state(node) == NodeState::Ready {
         return Ok(());
     }
-    Err(format!("{} is not connected: see 'skep node ls'", plan::node_name(tx.store, node)))
+    Err(Problem::new(format!("{} is not connected", plan::node_name(tx.store, node)))
+        .run("see", "skep node ls"))
 }
 
 fn next_step(tx: &Transaction<'_>) -> u64 {
     tx.store.cluster().map_or(0, |cluster| cluster.epoch << EPOCH_SHIFT) | tx.index
 }
 
-fn enter(tx: &mut Transaction<'_>, mut record: Standby, phase: Phase) -> Result<(), String> {
+fn enter(tx: &mut Transaction<'_>, mut record: Standby, phase: Phase) -> Result<(), Problem> {
     if phase == Phase::Copying {
         record.promotion = PromotionKind::Plain;
     }
     put(tx, Standby { step: next_step(tx), phase, ..record })
 }
 
-fn put(tx: &mut Transaction<'_>, record: Standby) -> Result<(), String> {
+fn put(tx: &mut Transaction<'_>, record: Standby) -> Result<(), Problem> {
     record.encode().map_err(|error| error.to_string())?;
     tx.set_standby(record.id, Some(record));
     Ok(())

@@ -5,11 +5,12 @@
 mod commands;
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::lease::Lease;
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::standby::{Freshness, Standby};
 use skep_model::task::Task;
-use skep_model::volume::{argument, describe};
 
 pub(crate) use self::commands::execute;
 use super::transaction::Transaction;
@@ -45,74 +46,83 @@ pub(super) fn must_stop(tx: &Transaction<'_>, task: &Task) -> bool {
 }
 
 /// Why a task must not be assigned yet.
-pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<String> {
+pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<Problem> {
     of_task(tx, task).find_map(|record| {
-        let (image, subject) = (&task.spec.container.image, describe(&record.name));
+        let (image, subject) = (&task.spec.container.image, record.name.describe());
         let is_update = record.copied.freshness != Freshness::Incomplete
             && *image == tx.service().spec.task.container.image
             && record.copied.images.get(task.service_name.as_str()).is_some_and(|it| it != image)
             && task.node == Some(record.copied.holder);
         if record.phase.blocks_tasks() {
-            return Some(format!("the standby of {subject} is {}", record.state()));
+            return Some(
+                Problem::new(format!("the standby of {subject} is {}", record.state()))
+                    .about(&record.name),
+            );
         }
-        is_update.then(|| format!("waiting for a restore point of {subject}"))
+        is_update.then(|| {
+            Problem::new(format!("waiting for a restore point of {subject}")).about(&record.name)
+        })
     })
 }
 
 /// Fails if the user would give up data that a standby could replace, or that it is working on.
-pub(super) fn check_release(data: &Catalog<'_>, name: &str) -> Result<(), String> {
+pub(super) fn check_release(data: &Catalog<'_>, name: &DataName) -> Result<(), Problem> {
     check_idle(data, name)?;
     match data
         .standbys()
         .iter()
         .find(|it| it.can_replace(name) && data.store.node(it.node).is_some())
     {
-        Some(record) => Err(format!(
-            "{} has a standby on {}: use that copy with 'skep volume promote {arg}', or first \
-             delete it with 'skep volume standby rm {arg}'",
-            describe(name),
-            data.node_name(record.node),
-            arg = argument(name)
+        Some(record) => Err(Problem::new(format!(
+            "{} has a standby on {}",
+            name.describe(),
+            data.node_name(record.node)
+        ))
+        .about(name)
+        .mention("use that copy with", format!("skep volume promote {}", name.argument()))
+        .mention(
+            ", or first delete it with",
+            format!("skep volume standby rm {}", name.argument()),
         )),
         None => Ok(()),
     }
 }
 
 /// Fails if the volume must not move to this node.
-pub(super) fn check_move(data: &Catalog<'_>, name: &str, to: NodeId) -> Result<(), String> {
+pub(super) fn check_move(data: &Catalog<'_>, name: &DataName, to: NodeId) -> Result<(), Problem> {
     if data.standbys().iter().any(|it| it.covers(name) && it.node == to) {
         let host = data.node_name(to);
-        return Err(format!(
-            "{host} has the standby of {}: run 'skep volume promote {} {host}' instead",
-            describe(name),
-            argument(name)
-        ));
+        return Err(Problem::new(format!("{host} has the standby of {}", name.describe()))
+            .about(name)
+            .mention("run", format!("skep volume promote {} {host}", name.argument()))
+            .advise(" instead"));
     }
     check_idle(data, name)
 }
 
 /// Fails if the volume's standby also covers data that is missing or outdated on `from`. After a
 /// move of the volume alone, a promotion would bring back only a part of the standby's instant.
-pub(super) fn check_intact(data: &Catalog<'_>, name: &str, from: NodeId) -> Result<(), String> {
+pub(super) fn check_intact(
+    data: &Catalog<'_>,
+    name: &DataName,
+    from: NodeId,
+) -> Result<(), Problem> {
     let records = data.standbys().iter().filter(|it| it.can_replace(name));
     let damage = records.flat_map(|it| &it.copied.data).find_map(|it| data.problem(it, from));
-    damage.map_or(Ok(()), |it| {
-        Err(format!(
-            "{it}. 'skep volume promote {arg}' uses the standby of both volumes instead",
-            arg = argument(name)
-        ))
+    damage.map_or(Ok(()), |problem| {
+        Err(problem
+            .mention(". ", format!("skep volume promote {}", name.argument()))
+            .advise(" uses the standby of both volumes instead"))
     })
 }
 
 /// Fails during a promotion or a restore.
-pub(super) fn check_idle(data: &Catalog<'_>, name: &str) -> Result<(), String> {
+pub(super) fn check_idle(data: &Catalog<'_>, name: &DataName) -> Result<(), Problem> {
     let busy = data.standbys().iter().find(|it| it.covers(name) && it.phase.locks_data());
     busy.map_or(Ok(()), |it| {
-        Err(format!(
-            "the standby of {} is {}: see 'skep volume standby ls'",
-            describe(name),
-            it.state()
-        ))
+        Err(Problem::new(format!("the standby of {} is {}", name.describe(), it.state()))
+            .about(name)
+            .run("see", "skep volume standby ls"))
     })
 }
 

@@ -16,12 +16,12 @@ impl Harness {
     pub(super) fn claim(&mut self, text: &str) {
         let (volume, node) = text.split_once(' ').expect("a volume and a node");
         self.edit(|tx| {
-            tx.data.edit(volume).claim("other", tx.store.node(node_id(node)).unwrap(), None)
+            tx.data.edit(&volume.into()).claim("other", tx.store.node(node_id(node)).unwrap(), None)
         });
     }
 
     pub(super) fn release(&mut self, volume: &str) {
-        if let Err(error) = self.edit(|tx| release_volume(tx, volume, |_| false)) {
+        if let Err(error) = self.edit(|tx| release_volume(tx, &volume.into(), |_| false)) {
             writeln!(self.output, "{error}").unwrap();
         }
     }
@@ -30,8 +30,7 @@ impl Harness {
     pub(super) fn report_volume(&mut self, text: &str) {
         let args: Vec<&str> = text.split(' ').collect();
         let mut node = self.store.node(node_id(args[0])).unwrap().as_ref().clone();
-        let volume =
-            NodeVolume { name: args[1].to_owned(), local: args.len() == 2, ..<_>::default() };
+        let volume = NodeVolume { name: args[1].into(), local: args.len() == 2, ..<_>::default() };
         node.description.volumes = Some(Vec::from_iter((args[1] != "-").then_some(volume)));
         self.put(Object::Node(Box::new(node)));
         self.edit(|tx| update_records(tx, &[node_id(args[0])]));

@@ -6,10 +6,12 @@
 
 use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
 use skep_model::name::Name;
+use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::Service;
-use skep_model::volume::{Claim, ClaimCommand, argument, describe, is_bind};
+use skep_model::volume::{Claim, ClaimCommand};
 use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::{Phase, VolumeMove};
 
@@ -31,9 +33,9 @@ const PATH_BYTES_MAX: usize = 4_096;
 /// If there is nothing to give up, or if several copies would remain to choose from.
 pub(crate) fn release(
     tx: &mut Transaction<'_>,
-    name: &str,
+    name: &DataName,
     is_down: impl Fn(NodeId) -> bool,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     check_not_moving(tx, name)?;
     standby::check_release(&tx.data, name)?;
     let mut record = tx.data.record(name);
@@ -42,25 +44,29 @@ pub(crate) fn release(
     let claimed = nodes.clone();
     nodes.extend(tx.data.copies(name).into_iter().filter(unavailable));
     if nodes.is_empty() {
-        return Err(format!(
-            "{} has no claim, and no copy on an unavailable node: see 'skep volume ls --cluster'",
-            describe(name)
-        ));
+        return Err(Problem::new(format!(
+            "{} has no claim, and no copy on an unavailable node",
+            name.describe()
+        ))
+        .about(name)
+        .run("see", "skep volume ls --cluster"));
     }
     let has_problem = |node: &NodeId| tx.data.problem(name, *node).is_some();
     let is_candidate = |node: &NodeId| {
         let is_kept = record.is_claimed_on(*node) && !claimed.contains(node);
         let is_given_up = nodes.contains(node) && !has_problem(node);
-        !is_bind(name)
+        !name.is_bind()
             && tx.data.reported(*node, name).is_some()
             && !(is_kept || is_given_up || unavailable(node) || tx.data.is_remote(*node, name))
     };
     let candidates: Vec<_> = tx.store.nodes().map(|it| it.id).filter(is_candidate).collect();
     if candidates.len() > 1 && !claimed.is_empty() {
-        return Err(format!(
-            "volume {name:?} has copies on {}: choose one with 'skep volume release --to NODE {name}'",
+        return Err(Problem::new(format!(
+            "volume {name:?} has copies on {}",
             tx.data.node_names(&candidates)
-        ));
+        ))
+        .about(name)
+        .mention("choose one with", format!("skep volume release --to NODE {name}")));
     }
     nodes.iter().for_each(|node| record.release(*node));
     if record.claims.is_empty() {
@@ -79,7 +85,7 @@ pub(crate) fn execute(
     tx: &mut Transaction<'_>,
     command: &ClaimCommand,
     is_down: impl Fn(NodeId) -> bool,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     match command {
         ClaimCommand::Choose { name, node } => choose(tx, name, *node, is_down),
         ClaimCommand::Bind { path, service, node } => claim_bind(tx, path, service, *node),
@@ -88,22 +94,22 @@ pub(crate) fn execute(
 
 fn choose(
     tx: &mut Transaction<'_>,
-    name: &str,
+    name: &DataName,
     to: NodeId,
     is_down: impl Fn(NodeId) -> bool,
-) -> Result<(), String> {
+) -> Result<(), Problem> {
     check_not_moving(tx, name)?;
     standby::check_idle(&tx.data, name)?;
     let node = tx.store.node(to).ok_or_else(|| format!("node {to} not found"))?;
     let (mut record, host) = (tx.data.record(name), node.display_name());
-    if is_bind(name) && record.claims.is_empty() {
-        return Err(format!("no service has claimed {}", describe(name)));
+    if name.is_bind() && record.claims.is_empty() {
+        return Err(Problem::new(format!("no service has claimed {}", name.describe())).about(name));
     }
     if node.lacks_volume(name) {
-        return Err(format!(
-            "{host} has no volume {name:?}: import or create it there first, or see 'skep volume ls \
-             --cluster' for its copies"
-        ));
+        return Err(Problem::new(format!("{host} has no volume {name:?}"))
+            .about(name)
+            .mention("import or create it there first, or see", "skep volume ls --cluster")
+            .advise(" for its copies"));
     }
     let unavailable = |node: &NodeId| is_down(*node) || !tx.data.is_available(*node);
     let mut nodes = replaceable_nodes(tx, name, &record, Some(to), unavailable)?;
@@ -123,7 +129,7 @@ fn choose(
     let is_writer = |Service { spec, .. }: &Service| {
         satisfies_constraints(node, &spec.task.placement.constraints)
             && named_mounts(&spec.task)
-                .any(|it| it.name == name && it.is_writable() && it.pins(spec.mode))
+                .any(|it| *name == it.name && it.is_writable() && it.pins(spec.mode))
     };
     if record.claims.is_empty()
         && !tx.data.is_remote(to, name)
@@ -138,7 +144,7 @@ fn choose(
     record.reinstate(|other| other == to);
     // The chosen copy gets the next generation.
     record.forget_copies(|other| other == to);
-    if is_bind(name) && !old.copies.is_empty() {
+    if name.is_bind() && !old.copies.is_empty() {
         record.require_path(to);
     }
     let source = tx.data.move_of(name).map(|it| it.from).filter(|it| nodes.contains(it));
@@ -153,19 +159,20 @@ fn choose(
 
 fn claim_bind(
     tx: &mut Transaction<'_>,
-    path: &str,
+    path: &DataName,
     service: &str,
     node: Option<NodeId>,
-) -> Result<(), String> {
-    if path.len() > PATH_BYTES_MAX || path != clean_path(path) {
+) -> Result<(), Problem> {
+    if path.as_str().len() > PATH_BYTES_MAX || path.as_str() != clean_path(path.as_str()) {
         return Err(format!(
             "a bind source must be an absolute path of at most {PATH_BYTES_MAX} bytes, without a \
              repeated or trailing slash"
-        ));
+        )
+        .into());
     }
     Name::new(service).map_err(|error| error.to_string())?;
     if let Some(node) = node.filter(|node| tx.store.node(*node).is_none()) {
-        return Err(format!("node {node} not found"));
+        return Err(format!("node {node} not found").into());
     }
     let record = tx.data.record(path);
     if let Some(old) = record.claim_of(service).filter(|claim| Some(claim.node) != node) {
@@ -174,8 +181,9 @@ fn claim_bind(
         }
         // The CLI of 0.7.0 asks for this if another node has content at the path.
         if tx.data.is_gone(old.node) && record.copies.contains_key(&old.node) {
-            let remedy = tx.data.relocation(path, old.node, node);
-            return Err(format!("{} is on {}: {remedy}", describe(path), old.node_name));
+            let problem =
+                Problem::new(format!("{} is on {}", path.describe(), old.node_name)).about(path);
+            return Err(tx.data.relocation(path, old.node, node).prescribe(problem, ""));
         }
         let has_stamp = tx.data.reported(old.node, path).is_some();
         let record = tx.data.edit(path);
@@ -192,14 +200,14 @@ fn claim_bind(
 
 /// A committed move cannot be cancelled once its source has lost the volume. If the target cannot
 /// publish its copy either, only a release ends the move.
-fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
+fn check_not_moving(tx: &Transaction<'_>, name: &DataName) -> Result<(), Problem> {
     let lacks_volume = |id| tx.store.node(id).is_none_or(|node| node.lacks_volume(name));
     let is_stranded = |volume_move: &VolumeMove| {
         // After a restore, the target may have a copy that a later move or an import has made.
         let moved = Stamp::of_move(volume_move.id, name).id;
         let found = tx.data.reported(volume_move.to, name).map(|volume| volume.stamp.id);
         let has_other = found.is_some_and(|id| id != 0 && id != moved);
-        let is_unpublished = lacks_volume(volume_move.to) || (is_bind(name) && found.is_none());
+        let is_unpublished = lacks_volume(volume_move.to) || (name.is_bind() && found.is_none());
         volume_move.phase == Phase::Committed
             && lacks_volume(volume_move.from)
             && (is_unpublished || has_other)
@@ -208,21 +216,19 @@ fn check_not_moving(tx: &Transaction<'_>, name: &str) -> Result<(), String> {
     let Some(current) = unpublished.filter(|it| !is_stranded(it)) else {
         return Ok(());
     };
-    Err(format!(
-        "{}: first run 'skep volume move --cancel {arg}'",
-        current.describe(name),
-        arg = argument(name)
-    ))
+    Err(current
+        .describe(name)
+        .run("first run", format!("skep volume move --cancel {}", name.argument())))
 }
 
 /// The claimed nodes other than `kept` whose copies cannot be used, or else those that no task uses.
 fn replaceable_nodes(
     tx: &Transaction<'_>,
-    name: &str,
+    name: &DataName,
     record: &VolumeRecord,
     kept: Option<NodeId>,
     unavailable: impl Fn(&NodeId) -> bool,
-) -> Result<BTreeSet<NodeId>, String> {
+) -> Result<BTreeSet<NodeId>, Problem> {
     let is_unusable = |node: &NodeId| unavailable(node) || tx.data.problem(name, *node).is_some();
     let others = || record.claims.iter().filter(|claim| Some(claim.node) != kept);
     let mut nodes: BTreeSet<NodeId> = others().map(|it| it.node).filter(is_unusable).collect();
@@ -237,22 +243,24 @@ fn replaceable_nodes(
     }
 }
 
-fn is_in_use(tx: &Transaction<'_>, name: &str, claim: &Claim) -> bool {
+fn is_in_use(tx: &Transaction<'_>, name: &DataName, claim: &Claim) -> bool {
     tx.data.tasks_using(name, claim).any(|task| task.should_run() && !task.status.awaits_data())
 }
 
-fn in_use_error(name: &str, Claim { service, node_name, .. }: &Claim) -> String {
-    format!(
+fn in_use_error(name: &DataName, Claim { service, node_name, .. }: &Claim) -> Problem {
+    Problem::new(format!(
         "{} is in use by service {service} on {node_name}: drain that node or scale the service to \
          zero first",
-        describe(name)
-    )
+        name.describe()
+    ))
+    .about(name)
+    .about(service)
 }
 
 /// Stores a record in which the copies on `given_up` are released.
 fn finish(
     tx: &mut Transaction<'_>,
-    name: &str,
+    name: &DataName,
     mut record: VolumeRecord,
     given_up: &BTreeSet<NodeId>,
 ) {

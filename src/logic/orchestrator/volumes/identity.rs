@@ -4,10 +4,11 @@
 use std::sync::Arc;
 
 use skep_base::id::{NodeId, ServiceId, TaskId};
+use skep_model::data_name::DataName;
 use skep_model::node::Node;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::{Claim, RESOURCE_KIND, is_bind};
+use skep_model::volume::{Claim, RESOURCE_KIND};
 use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
 use skep_model::volume_move::Phase;
 
@@ -41,12 +42,13 @@ pub(super) fn stop_unsafe(tx: &mut Transaction<'_>, ids: &[TaskId]) -> bool {
 
 /// Requires a bind source to exist once one of these tasks has used it, and records whether
 /// services write to it.
-pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: &str) {
-    if !is_bind(name) {
+pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: &DataName) {
+    if !name.is_bind() {
         return;
     }
     let mut record = tx.data.record(name);
-    let recorded_at = tx.store.resource_named(RESOURCE_KIND, name).map_or(0, |it| it.meta.version);
+    let recorded_at =
+        tx.store.resource_named(RESOURCE_KIND, name.as_str()).map_or(0, |it| it.meta.version);
     for task in ids.iter().filter_map(|id| tx.task(*id)) {
         // A short task is first reported when it has exited. One from before a release does not count.
         let is_recent = |it: &Arc<Task>| it.should_run() && it.meta.version >= recorded_at;
@@ -54,7 +56,7 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
             && record.claim_of(task.service_name.as_str()).is_some()
             && tx.store.task(task.id).is_some_and(is_recent);
         let is_used = (has_exited || (task.is_active() && has_started(task)))
-            && local_data(tx, task).iter().any(|data| data.name == name);
+            && local_data(tx, task).iter().any(|data| data.name == *name);
         if let Some(node) = task.node.filter(|node| is_used && record.is_claimed_on(*node)) {
             record.require_path(node);
         }
@@ -80,14 +82,14 @@ pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> 
                 affected.extend(services.map(|service| service.id));
             }
         }
-        forget_if_gone(tx, &name, !old.claims.is_empty() || is_bind(&name));
+        forget_if_gone(tx, &name, !old.claims.is_empty() || name.is_bind());
         update_record(tx, &name);
     }
     affected
 }
 
 /// Follows what the claimed nodes report.
-pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
+pub(super) fn update_record(tx: &mut Transaction<'_>, name: &DataName) {
     if !tx.data.has_level(LEVEL, &[]) {
         return;
     }
@@ -107,7 +109,7 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
     for node in confirmed.filter_map(|claim| tx.store.node(claim.node)) {
         let is_arriving = moving.is_some_and(|it| it.to == node.id && it.phase != Phase::Published);
         // A node may keep the stamp of a path that is gone, and that a new claim lets it create.
-        let is_unused = is_bind(name) && !record.copies.contains_key(&node.id);
+        let is_unused = name.is_bind() && !record.copies.contains_key(&node.id);
         let copy = node.volume(name).filter(|it| it.stamp.id != 0 && !is_arriving && !is_unused);
         record.follow_report(node, copy);
     }
@@ -115,7 +117,7 @@ pub(super) fn update_record(tx: &mut Transaction<'_>, name: &str) {
     forget_if_gone(tx, name, false);
 }
 
-fn forget_if_gone(tx: &mut Transaction<'_>, name: &str, was_removed: bool) {
+fn forget_if_gone(tx: &mut Transaction<'_>, name: &DataName, was_removed: bool) {
     let record = tx.data.edit(name);
     if record.claims.is_empty() && tx.store.nodes().all(|node| node.volume(name).is_none()) {
         record.forget_data(was_removed);
@@ -123,7 +125,7 @@ fn forget_if_gone(tx: &mut Transaction<'_>, name: &str, was_removed: bool) {
 }
 
 /// Drops the claims on a volume that the user has removed and that no service depends on.
-fn drop_obsolete_claims(tx: &mut Transaction<'_>, name: &str, node: &Node) {
+fn drop_obsolete_claims(tx: &mut Transaction<'_>, name: &DataName, node: &Node) {
     let mut record = tx.data.record(name);
     // The target of a move holds claims before it has the volume.
     if tx.data.move_of(name).is_some_and(|it| it.to == node.id) {
@@ -132,12 +134,12 @@ fn drop_obsolete_claims(tx: &mut Transaction<'_>, name: &str, node: &Node) {
     let may_mount = |service: &Service| {
         let specs = [&service.spec].into_iter().chain(service.previous_spec.as_deref());
         let mut mounts = specs.flat_map(|spec| named_mounts(&spec.task));
-        mounts.any(|mount| mount.name == name || mount.name.contains("{{"))
+        mounts.any(|mount| *name == mount.name || mount.name.contains("{{"))
     };
     // The release of a claimed copy marks it as missing, until the node reports it again.
     let is_obsolete = match record.is_claimed_on(node.id) {
         true => node.volume(name).is_some(),
-        false if is_bind(name) => record.claims.is_empty() && node.volume(name).is_none(),
+        false if name.is_bind() => record.claims.is_empty() && node.volume(name).is_none(),
         false => node.lacks_volume(name),
     };
     record.reinstate(|id| id == node.id && is_obsolete);
@@ -148,8 +150,8 @@ fn drop_obsolete_claims(tx: &mut Transaction<'_>, name: &str, node: &Node) {
     // its data on that node.
     let is_follower = |Service { id, spec, .. }: &Service| {
         let has_name = |mount: &NamedMount<'_>| {
-            mount.name == name
-                || tx.store.tasks_of_service(*id).any(|it| mount.name_for(it) == name)
+            *name == mount.name
+                || tx.store.tasks_of_service(*id).any(|it| mount.name_for(it) == *name)
         };
         record.claims.iter().all(|claim| claim.service != spec.name.as_str())
             && named_mounts(&spec.task)

@@ -4,6 +4,7 @@
 //! it has `on-disconnect=stop` or the same deploy replaces it. The user is warned of both.
 
 use skep_base::id::TaskId;
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::service::{Mount, MountKind};
 use skep_model::task::Task;
@@ -24,10 +25,10 @@ pub(in crate::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
 
 /// Records the path of an image volume that the task has claimed. Its successor then mounts the
 /// volume even if the node fails before it reports a copy.
-pub(super) fn record_path(tx: &mut Transaction<'_>, volume: &str, task: &Task) {
+pub(super) fn record_path(tx: &mut Transaction<'_>, volume: &DataName, task: &Task) {
     let is_volume = |it: &&Mount| {
         it.keeps_image_path()
-            && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume)
+            && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume.as_str())
     };
     if let Some(mount) = task.spec.container.mounts.iter().find(is_volume)
         && tx.data.has_level(LEVEL, &[])

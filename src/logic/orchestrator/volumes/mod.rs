@@ -22,6 +22,7 @@ mod image_volumes;
 use skep_base::collections::BTreeSet;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
+use skep_model::data_name::DataName;
 use skep_model::node::NodeState;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::{CLAIMS_MAX, Claim};
@@ -41,7 +42,7 @@ pub(super) fn reconcile_claims(tx: &mut Transaction<'_>) {
         image_volumes::keep_after_scale_down(tx, ids);
         image_volumes::add_reported(tx, ids);
         let tasks = ids.iter().filter_map(|id| tx.task(*id));
-        let names: BTreeSet<String> = tasks.flat_map(|task| claimable_data(tx, task)).collect();
+        let names: BTreeSet<DataName> = tasks.flat_map(|task| claimable_data(tx, task)).collect();
         for name in &names {
             resolve_provisional_claim(tx, name);
             sync_claim_with_tasks(tx, *key, ids, name);
@@ -95,16 +96,16 @@ fn local_data(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
 }
 
 /// The names of the local data that the task claims.
-fn claimable_data(tx: &Transaction<'_>, task: &Task) -> Vec<String> {
+fn claimable_data(tx: &Transaction<'_>, task: &Task) -> Vec<DataName> {
     local_data(tx, task).into_iter().filter(|it| it.makes_claim).map(|it| it.name).collect()
 }
 
-fn is_claimed_on_task_node(tx: &Transaction<'_>, name: &str, task: &Task) -> bool {
+fn is_claimed_on_task_node(tx: &Transaction<'_>, name: &DataName, task: &Task) -> bool {
     own_claim(&tx.data, name, task).is_some_and(|it| Some(it.node) == task.node)
 }
 
 /// Sets the service's claim to the task's node.
-fn put_claim(tx: &mut Transaction<'_>, name: &str, task: &Task) {
+fn put_claim(tx: &mut Transaction<'_>, name: &DataName, task: &Task) {
     let Some(node) = task.node.filter(|node| !tx.data.is_remote(*node, name)) else { return };
     let provisional = (!has_started(task)).then_some(task.id);
     add_claim(tx, name, task.service_name.as_str(), node, provisional);
@@ -114,7 +115,7 @@ fn put_claim(tx: &mut Transaction<'_>, name: &str, task: &Task) {
 /// Replaces a service's claim. The first claim chooses among the copies that exist now.
 fn add_claim(
     tx: &mut Transaction<'_>,
-    name: &str,
+    name: &DataName,
     service: &str,
     node: NodeId,
     task: Option<TaskId>,
@@ -135,7 +136,7 @@ fn add_claim(
 
 /// Confirms the service's provisional claim once its task may have written, or drops it if the
 /// task ended without starting. Otherwise a node that cannot run the image would keep the service.
-fn resolve_provisional_claim(tx: &mut Transaction<'_>, name: &str) {
+fn resolve_provisional_claim(tx: &mut Transaction<'_>, name: &DataName) {
     let record = tx.data.record(name);
     let Some(claim) = record.claim_of(tx.service().spec.name.as_str()) else { return };
     let Claim { provisional: Some(task), node, .. } = *claim else { return };
@@ -155,7 +156,7 @@ fn resolve_provisional_claim(tx: &mut Transaction<'_>, name: &str) {
 
 /// Derives a missing claim from the slot's task, and replaces tasks on other nodes. Both occur when
 /// a service is scaled to one replica, and after an upgrade.
-fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId], name: &str) {
+fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId], name: &DataName) {
     let writes = |task: &&Task| {
         let placed = task.is_active() && task.is_assigned();
         placed && claimable_data(tx, task).iter().any(|written| written == name)

@@ -11,13 +11,14 @@
 use std::sync::Arc;
 
 use skep_base::id::{NodeId, ResourceId, TaskId};
+use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::node::Node;
 use skep_model::object::Object;
 use skep_model::service::{Service, ServiceSpec};
 use skep_model::status::{Hold, Wait};
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::{self, Claim, is_bind};
+use skep_model::volume::Claim;
 use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
 
 use super::{Merge, claimed_data};
@@ -57,7 +58,7 @@ impl Merge {
     }
 
     /// Reports the node's newer copy, and lets the chosen one outrank it.
-    fn keep_choice(&mut self, name: &str, record: &mut VolumeRecord, node: &Node) {
+    fn keep_choice(&mut self, name: &DataName, record: &mut VolumeRecord, node: &Node) {
         for claim in &record.claims {
             if let Some(service) = self.claiming_service(claim).map(|it| it.id) {
                 self.set_hold(service, Some(newer_than_chosen(name, node, &claim.node_name)));
@@ -101,7 +102,7 @@ impl Merge {
                 self.store.tasks_of_node(old).filter(is_writer).cloned().collect();
             // The merge of the other node ends the tasks that it no longer runs.
             writers.retain(|_| !self.record.pending.contains(&old));
-            let data = volume::describe(&name);
+            let data = name.describe();
             if !writers.is_empty() && !is_newer {
                 let reason = format!("{data} is in use on both {other} and {host}");
                 self.set_hold(task.service, Some(Hold::TwoCopies(reason)));
@@ -178,10 +179,10 @@ impl Merge {
                 && !record.copies.contains_key(&node.id)
             {
                 // A missing bind source keeps its stamp.
-                if is_bind(&name) && stamp.generation == 0 && mismatch != Some(Mismatch::Outdated) {
+                if name.is_bind() && stamp.generation == 0 && mismatch != Some(Mismatch::Outdated) {
                     record.require_path(node.id);
                 } else if !(self.is_usable(node, mismatch)
-                    || (is_bind(&name) && mismatch == Some(Mismatch::Missing)))
+                    || (name.is_bind() && mismatch == Some(Mismatch::Missing)))
                 {
                     // The store has lost the ID of the awaited copy. Any unused one takes its place.
                     let id = u64::try_from(unused_id % u128::from(u64::MAX)).map_or(1, |it| it + 1);
@@ -279,19 +280,19 @@ impl Merge {
         }
     }
 
-    pub(super) fn put_volume(&mut self, name: &str, record: &VolumeRecord) {
+    pub(super) fn put_volume(&mut self, name: &DataName, record: &VolumeRecord) {
         if let Some(object) = volume_object(&self.store, name, record, None) {
             self.put(object);
         }
     }
 }
 
-pub(super) fn stamp_on(node: &Node, name: &str) -> Stamp {
+pub(super) fn stamp_on(node: &Node, name: &DataName) -> Stamp {
     node.volume(name).map_or_else(Stamp::default, |it| it.stamp)
 }
 
-fn newer_than_chosen(name: &str, node: &Node, chosen: &str) -> Hold {
-    let (data, host) = (volume::describe(name), node.display_name());
+fn newer_than_chosen(name: &DataName, node: &Node, chosen: &str) -> Hold {
+    let (data, host) = (name.describe(), node.display_name());
     Hold::TwoCopies(format!("{data} is newer on {host} than the chosen copy on {chosen}"))
 }
 
@@ -306,7 +307,7 @@ fn is_given_up(record: &VolumeRecord, claim: &Claim, stamp: Stamp) -> bool {
 }
 
 /// Why the task waits for the node's copy of this data. Its status names only the first such copy.
-fn mismatch(node: &Node, task: &Task, name: &str) -> Option<Mismatch> {
+fn mismatch(node: &Node, task: &Task, name: &DataName) -> Option<Mismatch> {
     let Wait::Data { name: first, mismatch } = task.status.wait()? else { return None };
-    node.lacks_volume(name).then_some(Mismatch::Missing).or((first == name).then_some(mismatch))
+    node.lacks_volume(name).then_some(Mismatch::Missing).or((first == *name).then_some(mismatch))
 }

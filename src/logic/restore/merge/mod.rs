@@ -36,6 +36,7 @@ use skep_base::encoding::schema;
 use skep_base::id::{NodeId, ResourceId, ServiceId};
 use skep_base::time::Wall;
 use skep_model::address::host_of;
+use skep_model::data_name::DataName;
 use skep_model::network::Network;
 use skep_model::node::{Availability, Node, NodeDescription, NodeSpec};
 use skep_model::object::{Meta, Object};
@@ -130,10 +131,10 @@ pub(super) fn removed_nodes(store: &Store) -> Vec<NodeId> {
 
 /// The data of which the node got a copy at a time that the store has lost. `known` is the node as the
 /// store last saw it. Only the ID reveals such a copy, because it has no generation before its first use.
-fn unknown_copies(node: &Node, state: &LocalState, known: Option<&Node>) -> BTreeSet<String> {
+fn unknown_copies(node: &Node, state: &LocalState, known: Option<&Node>) -> BTreeSet<DataName> {
     let described = node.description.copies().map(|copy| (&copy.name, copy.stamp.id));
     let moved = state.moved_copies.iter().map(|(name, id)| (name, *id));
-    let is_unknown = |name: &str, id: u64| {
+    let is_unknown = |name: &DataName, id: u64| {
         let known_id = known.and_then(|known| known.volume(name)).map(|copy| copy.stamp.id);
         // A copy without an ID cannot be compared.
         id != 0 && known_id.is_none_or(|known_id| known_id != 0 && known_id != id)
@@ -148,7 +149,7 @@ struct Merge {
     store: Store,
     objects: Vec<Object>,
     /// The node's volumes that the user has released, although they are newer than the store knew.
-    given_up: BTreeSet<String>,
+    given_up: BTreeSet<DataName>,
     record: RestoreRecord,
     /// The lost history also had the entries before this index. The user may have written later ones
     /// after the store went back.
@@ -246,8 +247,13 @@ impl Merge {
 
     /// Holds the services that would start a task on the node's data. A lost definition may have
     /// written to it, even if the node no longer has that task, or got the data from another node.
-    fn hold_waiting(&mut self, node: &Node, reported: &[Task], unknown_copies: &BTreeSet<String>) {
-        let is_on_node = |name: &String| {
+    fn hold_waiting(
+        &mut self,
+        node: &Node,
+        reported: &[Task],
+        unknown_copies: &BTreeSet<DataName>,
+    ) {
+        let is_on_node = |name: &DataName| {
             let record = self.store.volume(name);
             let generation = node.volume(name).map(|it| it.stamp.generation);
             // The source of an unfinished move has a recorded copy, but no claim.
@@ -281,7 +287,7 @@ impl Merge {
             service.next_run().is_some()
                 && last_run.is_none_or(|it| it.spec.container != service.spec.task.container)
                 && (self.store.volumes().any(|(_, it)| it.claims.iter().any(is_claimed))
-                    || written.any(|it| is_on_node(&it.name.to_owned())))
+                    || written.any(|it| is_on_node(&it.name.into())))
         };
         let is_old =
             |it: &&Arc<Service>| it.spec_version < self.record.index && hold_reason(it).is_none();
@@ -346,7 +352,7 @@ impl Merge {
         // The start time comes from another clock, and the task gets a new creation time.
         let mut task =
             Task { spec_version: REPORTED_VERSION, not_before: None, ..reported.clone() };
-        task.status = truncate_status(task.status);
+        task.status = truncate_status(task.status, self.level);
         task.status.state = task.status.state.max(TaskState::Assigned);
         if let Some(stopped) =
             self.store.task(task.id).filter(|it| it.desired >= TaskState::Shutdown)
@@ -576,7 +582,7 @@ impl Merge {
 }
 
 /// The volumes and bind sources that the task claims.
-fn claimed_data(spec: &ServiceSpec, task: &Task) -> Vec<String> {
+fn claimed_data(spec: &ServiceSpec, task: &Task) -> Vec<DataName> {
     local_data(spec, task).into_iter().filter(|it| it.makes_claim).map(|it| it.name).collect()
 }
 

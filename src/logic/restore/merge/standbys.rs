@@ -4,15 +4,16 @@
 //! node's return can hold them once more, so that the user has to deploy again.
 
 use skep_base::id::{NodeId, ResourceId};
-use skep_model::local_data::overlaps;
+use skep_model::data_name::DataName;
 use skep_model::node::{Node, NodeDescription};
 use skep_model::object::Object;
+use skep_model::problem::Problem;
 use skep_model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
 use skep_model::status::Hold;
 use skep_model::task::Task;
-use skep_model::volume::{self, NODE_VOLUMES_MAX, NodeVolume, is_bind};
+use skep_model::volume::{self, NODE_VOLUMES_MAX, NodeVolume};
 use skep_model::volume_copy::BIND_LEVEL;
 use skep_model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
 
@@ -86,7 +87,7 @@ impl Merge {
             settings: earlier.map(|it| it.settings).unwrap_or_default(),
             copied: Copied { holder, data, images: <_>::default(), freshness },
             phase: Phase::Copying,
-            error: String::new(),
+            error: Problem::default(),
             error_kind: None,
             is_unconfirmed: !is_confirmed,
             promotion: <_>::default(),
@@ -105,14 +106,14 @@ impl Merge {
         let Some(known) = known.cloned() else { return };
         let mut holder = Node::clone(&known);
         for (name, stamp) in &copy.data {
-            let is_valid = if is_bind(name) {
-                self.level >= BIND_LEVEL && name.len() <= 4_096
+            let is_valid = if name.is_bind() {
+                self.level >= BIND_LEVEL && name.as_str().len() <= 4_096
             } else {
-                name.len() < 256
+                name.as_str().len() < 256
             };
             if is_valid && stamp.generation > stamp_on(&known, name).generation {
                 let NodeDescription { binds, volumes, .. } = &mut holder.description;
-                let volumes = if is_bind(name) { binds } else { volumes.get_or_insert_default() };
+                let volumes = if name.is_bind() { binds } else { volumes.get_or_insert_default() };
                 volumes.retain(|it| it.name != *name);
                 let volume =
                     NodeVolume { name: name.clone(), local: true, stamp: *stamp, ..<_>::default() };
@@ -131,16 +132,15 @@ impl Merge {
         let node = self.store.node(holder).cloned();
         let host = node.as_ref().map_or_else(|| holder.to_string(), |it| it.display_name());
         for (name, mut record) in Vec::from_iter(self.store.volumes()) {
-            let is_copied =
-                copy.data.keys().any(|it| it.len() <= name.len() && overlaps(it, &name));
+            let is_copied = copy.data.keys().any(|it| it.contains(&name));
             let Some(old) = record.claims.first().filter(|_| is_copied).map(|it| it.node) else {
                 continue;
             };
             let copied = copy.data.get(&name).copied().unwrap_or_default();
             let stamp = node.as_ref().map_or(copied, |it| stamp_on(it, &name));
-            let is_newer = if is_bind(&name) && stamp.generation == 0 {
+            let is_newer = if name.is_bind() && stamp.generation == 0 {
                 // A claim that has changed since follows a running task or the user's choice.
-                let resource = self.store.resource_named(volume::RESOURCE_KIND, &name);
+                let resource = self.store.resource_named(volume::RESOURCE_KIND, name.as_str());
                 resource.is_some_and(|it| it.meta.version < self.record.index)
             } else {
                 stamp.generation > record.generation && stamp.generation >= record.lost_generation
@@ -172,18 +172,18 @@ impl Merge {
 
     /// Whether a promotion since the restore has given `holder` a bind source that has no
     /// generation on `node`.
-    pub(super) fn was_taken_over(&self, name: &str, node: &Node, holder: NodeId) -> bool {
+    pub(super) fn was_taken_over(&self, name: &DataName, node: &Node, holder: NodeId) -> bool {
         let epoch = self.store.cluster().map(|it| it.epoch);
         let has_swapped = |it: &Standby| {
             (it.node, it.copied.holder) == (node.id, holder) && Some(it.id >> EPOCH_SHIFT) == epoch
         };
-        is_bind(name)
+        name.is_bind()
             && stamp_on(node, name).generation == 0
             && self.store.standbys().iter().any(|it| it.covers(name) && has_swapped(it))
     }
 
     /// Whether the user has promoted a standby of the node's data since the store went back.
-    pub(super) fn is_promoted_away(&self, name: &str, node: NodeId) -> bool {
+    pub(super) fn is_promoted_away(&self, name: &DataName, node: NodeId) -> bool {
         let record = self.store.volume(name);
         record.chosen_at >= self.own_from
             && self.is_chosen_elsewhere(&record, node)

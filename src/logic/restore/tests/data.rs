@@ -15,7 +15,7 @@ fn writer(id: u128, node: u128, name: &str) -> Task {
         propagation: <_>::default(),
         non_recursive: false,
     };
-    let bind = volume::is_bind(name).then(|| Mount::new("/d".to_owned(), false, kind));
+    let bind = DataName::new(name).is_bind().then(|| Mount::new("/d".to_owned(), false, kind));
     let mut task = Task { addresses: Vec::new(), ..task(id, node) };
     task.spec.container.mounts = vec![bind.unwrap_or_else(|| fixture::volume(name, &[]))];
     task
@@ -29,7 +29,7 @@ pub(super) fn restored_with(name: &str) -> Store {
     let mut record = VolumeRecord::default();
     record.claim("web", &fixture::node(2), None);
     record.require_copy(NodeId::new(2), Stamp { id: 7, generation: 2 }, 2);
-    record.set_written(volume::is_bind(name));
+    record.set_written(DataName::new(name).is_bind());
     restored(vec![
         Object::Service(Box::new(service)),
         Object::Task(Box::new(writer(10, 2, name))),
@@ -42,7 +42,7 @@ fn only_a_bind_source_that_is_known_to_be_older_is_set_aside() {
     for (generation, holder, is_set_aside) in [(1, 2, false), (2, 3, false), (3, 3, true)] {
         let (name, mut store) = (NAMES[1], restored_with(NAMES[1]));
         reconnect_with(&mut store, 3, vec![writer(11, 3, name)], Some(copy(name, 8, generation)));
-        let record = store.volume(name);
+        let record = store.volume(&name.into());
         assert!(record.is_claimed_on(NodeId::new(holder)), "{generation}");
         assert_eq!(record.superseded.contains(&NodeId::new(2)), is_set_aside, "{generation}");
     }
@@ -97,9 +97,9 @@ fn a_newer_copy_does_not_take_the_claim_from_one_that_the_user_has_chosen_since(
         {
             let mut store = restored_with(name);
             reconnect_with(&mut store, 2, vec![writer(10, 2, name)], Some(copy(name, 7, 2)));
-            let (mut record, index) = (store.volume(name), store.index());
+            let (mut record, index) = (store.volume(&name.into()), store.index());
             record.set_chosen_at(if case == "earlier" { 1 } else { index + 1 });
-            let chosen = volume_object(&store, name, &record, None);
+            let chosen = volume_object(&store, &name.into(), &record, None);
             apply(&mut store, Vec::from_iter(chosen), NOW);
             if case == "unknown" {
                 detect_older_store(&mut store, index);
@@ -108,9 +108,9 @@ fn a_newer_copy_does_not_take_the_claim_from_one_that_the_user_has_chosen_since(
             let mut tasks = store.tasks().filter(|it| it.is_active()).map(|it| it.node);
             let holder = NodeId::new(holder);
             assert_eq!((tasks.next(), tasks.next()), (Some(Some(holder)), None), "{name} {case}");
-            assert!(store.volume(name).is_claimed_on(holder), "{name} {case}");
+            assert!(store.volume(&name.into()).is_claimed_on(holder), "{name} {case}");
             assert!(matches!(hold(&store), Some(Hold::TwoCopies(_))), "{name} {case}");
-            let problem = Catalog::new(&store, None).problem(name, holder);
+            let problem = Catalog::new(&store, None).problem(&name.into(), holder);
             assert_eq!(problem.is_some(), must_choose, "{name} {case}: {problem:?}");
         }
     }

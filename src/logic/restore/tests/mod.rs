@@ -60,16 +60,13 @@ fn restored(extra: Vec<Object>) -> Store {
 
 /// Merges a node that runs `tasks`, and has the volume if it runs any.
 fn reconnect(store: &mut Store, id: u128, tasks: Vec<Task>) {
-    let volumes = tasks.first().map(|_| NodeVolume {
-        name: "data".to_owned(),
-        local: true,
-        ..<_>::default()
-    });
+    let volumes =
+        tasks.first().map(|_| NodeVolume { name: "data".into(), local: true, ..<_>::default() });
     reconnect_with(store, id, tasks, volumes);
 }
 
 fn reconnect_with(store: &mut Store, id: u128, tasks: Vec<Task>, volume: Option<NodeVolume>) {
-    let (binds, volumes) = volume.into_iter().partition(|it| volume::is_bind(&it.name));
+    let (binds, volumes) = volume.into_iter().partition(|it| it.name.is_bind());
     let node = ReturningNode {
         id: NodeId::new(id),
         address: format!("10.1.0.{id}:2377"),
@@ -100,14 +97,14 @@ fn hold(store: &Store) -> Option<Hold> {
 fn volume_move(phase: Phase) -> Object {
     let unfinished = VolumeMove {
         id: 4,
-        volumes: vec!["data".to_owned()],
+        volumes: vec!["data".into()],
         services: Vec::new(),
         from: NodeId::new(3),
         from_name: String::new(),
         to: NodeId::new(2),
         to_name: String::new(),
         phase,
-        error: String::new(),
+        error: Problem::default(),
     };
     resource(2, volume_move::RESOURCE_KIND, "4", unfinished.encode().unwrap())
 }
@@ -133,7 +130,7 @@ fn the_claim_follows_a_moved_volume_whichever_node_returns_first() {
             reconnect(&mut store, node, if node == 3 { vec![task(11, 3)] } else { Vec::new() });
         }
         assert_eq!(active(&store), [TaskId::new(11)], "{order:?}");
-        assert_eq!(store.volume("data").claims[0].node, NodeId::new(3), "{order:?}");
+        assert_eq!(store.volume(&"data".into()).claims[0].node, NodeId::new(3), "{order:?}");
         assert_eq!(hold(&store), None, "{order:?}");
     }
 }
@@ -145,8 +142,8 @@ fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
     let mut task = Task { service, service_name, addresses: Vec::new(), ..task(12, 3) };
     task.spec.container.mounts = vec![fixture::volume(name, &[])];
     if let Some(mismatch) = waits {
-        task.status.message = Wait::Data { name: name.to_owned(), mismatch }.message().to_owned();
-        task.status.err = mismatch.explain(name, "three");
+        task.status.message = Wait::Data { name: name.into(), mismatch }.message().to_owned();
+        task.status.set_error(mismatch.explain(&name.into(), "three"));
     }
     task
 }
@@ -154,7 +151,7 @@ fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
 #[test]
 fn a_node_keeps_checking_data_whose_claim_the_backup_lacks() {
     let stamp = Stamp { id: 7, generation: 2 };
-    let volume = NodeVolume { name: "new".to_owned(), local: true, stamp, ..<_>::default() };
+    let volume = NodeVolume { name: "new".into(), local: true, stamp, ..<_>::default() };
     for (waits, volume) in [
         (Some(Mismatch::Missing), None),
         (Some(Mismatch::Outdated), Some(volume.clone())),
@@ -162,7 +159,7 @@ fn a_node_keeps_checking_data_whose_claim_the_backup_lacks() {
     ] {
         let (mut store, found) = (restored(Vec::new()), volume.as_ref().map(|it| it.stamp));
         reconnect_with(&mut store, 3, vec![unknown_task("new", waits)], volume);
-        let record = store.volume("new");
+        let record = store.volume(&"new".into());
         assert!(record.is_claimed_on(NodeId::new(3)), "{waits:?}");
         let claimed = record.copies[&NodeId::new(3)];
         assert_eq!(claimed.check(found, &[]).err(), waits);
@@ -175,14 +172,18 @@ fn a_waiting_task_is_stopped_if_another_node_has_the_claim() {
     let mut store = restored(Vec::new());
     reconnect_with(&mut store, 3, vec![unknown_task("data", Some(Mismatch::Missing))], None);
     assert_eq!(active(&store), [TaskId::new(10)]);
-    assert!(!store.volume("data").is_claimed_on(NodeId::new(3)));
+    assert!(!store.volume(&"data".into()).is_claimed_on(NodeId::new(3)));
 }
 
 #[test]
 fn the_source_of_an_unpublished_move_keeps_its_copy() {
     for (phase, is_released) in [(Phase::Committed, false), (Phase::Published, true)] {
         let store = restored(vec![volume_move(phase), claimed(1, "data", &[3])]);
-        assert_eq!(store.volume("data").is_released(NodeId::new(3)), is_released, "{phase:?}");
+        assert_eq!(
+            store.volume(&"data".into()).is_released(NodeId::new(3)),
+            is_released,
+            "{phase:?}"
+        );
     }
 }
 
@@ -195,7 +196,7 @@ fn a_volume_that_is_gone_is_marked_and_reported_whatever_else_holds_the_service(
         for node in order {
             reconnect(&mut store, node, if node == 3 { vec![updated.clone()] } else { Vec::new() });
         }
-        let record = store.volume("data");
+        let record = store.volume(&"data".into());
         assert!(record.is_missing(&record.claims[0]), "{order:?}");
         let reason = status(&store).unwrap().held.remove(0).reason;
         assert!(reason.starts_with(&Hold::Changed.to_string()), "{reason}");
@@ -234,7 +235,7 @@ fn a_task_of_another_slot_is_not_a_writer_of_the_volume() {
         restored(vec![Object::Service(Box::new(service)), other_slot, claimed(3, "db1", &[])]);
     reconnect(&mut store, 2, vec![slot(10, 2, 2)]);
     reconnect(&mut store, 3, vec![slot(11, 3, 1)]);
-    assert_eq!((store.volume("db1").claims[0].node, hold(&store)), (NodeId::new(3), None));
+    assert_eq!((store.volume(&"db1".into()).claims[0].node, hold(&store)), (NodeId::new(3), None));
 }
 
 #[test]
@@ -388,7 +389,7 @@ fn a_reported_spec_gives_access_to_no_secret() {
 
 fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
     let stamp = Stamp { id, generation };
-    NodeVolume { name: name.to_owned(), local: true, stamp, ..<_>::default() }
+    NodeVolume { name: name.into(), local: true, stamp, ..<_>::default() }
 }
 
 /// Restores a backup in which copy 7 of `data`, on node 2, has generation 2.
@@ -403,7 +404,10 @@ fn restored_with_copy(service: &str, provisional: Option<TaskId>) -> Store {
 fn a_moved_claim_records_the_new_copy() {
     let mut store = restored(Vec::new());
     reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, 0)));
-    assert_eq!(store.volume("data").copies.get(&NodeId::new(3)).map(|it| it.stamp.id), Some(8));
+    assert_eq!(
+        store.volume(&"data".into()).copies.get(&NodeId::new(3)).map(|it| it.stamp.id),
+        Some(8)
+    );
 }
 
 #[test]
@@ -411,10 +415,11 @@ fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
     for (generation, is_released) in [(0, false), (3, true)] {
         let mut store = restored_with_copy("web", None);
         reconnect_with(&mut store, 3, vec![task(11, 3)], Some(copy("data", 8, generation)));
-        assert_eq!(store.volume("data").released.contains(&NodeId::new(2)), is_released);
+        assert_eq!(store.volume(&"data".into()).released.contains(&NodeId::new(2)), is_released);
         reconnect_with(&mut store, 2, Vec::new(), Some(copy("data", 7, 1)));
-        let (record, node) = (store.volume("data"), store.node(NodeId::new(3)).unwrap());
-        let problem = copy_problem("data", &record, node, store.nodes().map(AsRef::as_ref), false);
+        let (record, node) = (store.volume(&"data".into()), store.node(NodeId::new(3)).unwrap());
+        let problem =
+            copy_problem(&"data".into(), &record, node, store.nodes().map(AsRef::as_ref), false);
         assert_eq!(problem.is_none(), is_released, "{problem:?}");
     }
 }
@@ -423,7 +428,7 @@ fn a_copy_without_a_generation_does_not_release_the_claimed_one() {
 fn a_merge_does_not_claim_a_remote_volume() {
     let (mut store, nfs) = (restored(Vec::new()), NodeVolume { local: false, ..copy("new", 0, 0) });
     reconnect_with(&mut store, 3, vec![unknown_task("new", None)], Some(nfs));
-    assert!(store.volume("new").claims.is_empty());
+    assert!(store.volume(&"new".into()).claims.is_empty());
 }
 
 #[test]
@@ -431,7 +436,7 @@ fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
     let mut store = restored_with_copy("web", None);
     let stale = Task { addresses: Vec::new(), ..task(11, 3) };
     reconnect_with(&mut store, 3, vec![stale], Some(copy("data", 8, 1)));
-    assert!(store.volume("data").is_claimed_on(NodeId::new(2)));
+    assert!(store.volume(&"data".into()).is_claimed_on(NodeId::new(2)));
     assert_eq!(active(&store), [TaskId::new(10)]);
 }
 
@@ -439,7 +444,7 @@ fn a_task_on_an_older_copy_is_stopped_and_does_not_take_the_claim() {
 fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
     let has_problem = |returning: &[(u128, u64)]| {
         // Since the restore, the store has raised the generation on node 2 from 2 to 9.
-        let mut record = restored_with_copy("web", None).volume("data");
+        let mut record = restored_with_copy("web", None).volume(&"data".into());
         record.observe_generation(8);
         record.release(NodeId::new(3));
         record.issue_generation(NodeId::new(2), Stamp { id: 7, generation: 2 });
@@ -451,7 +456,7 @@ fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
         let mut node = Node::clone(store.node(NodeId::new(2)).unwrap());
         node.description.feature_level = Some(FEATURE_LEVEL);
         let nodes = store.nodes().map(AsRef::as_ref);
-        copy_problem("data", &store.volume("data"), &node, nodes, false).is_some()
+        copy_problem(&"data".into(), &store.volume(&"data".into()), &node, nodes, false).is_some()
     };
     assert!(has_problem(&[(2, 9), (3, 5)]));
     assert!(!has_problem(&[(2, 10), (3, 5)]), "the lost history had moved on to node 2");
@@ -462,7 +467,7 @@ fn a_copy_from_the_lost_history_is_not_outranked_by_later_generations() {
 fn a_removed_service_keeps_its_claim_on_a_lost_copy() {
     let mut store = restored_with_copy("removed", None);
     reconnect(&mut store, 2, Vec::new());
-    let record = store.volume("data");
+    let record = store.volume(&"data".into());
     assert!(record.claims.first().is_some_and(|claim| record.is_missing(claim)));
 }
 
@@ -472,7 +477,7 @@ fn a_volume_that_its_task_has_yet_to_create_is_not_missing() {
     let mut preparing = task(10, 2);
     preparing.status.state = TaskState::Preparing;
     reconnect_with(&mut store, 2, vec![preparing], None);
-    assert!(store.volume("data").released.is_empty());
+    assert!(store.volume(&"data".into()).released.is_empty());
 }
 
 #[test]
@@ -490,7 +495,7 @@ fn a_merge_neither_starts_a_prepared_task_nor_revives_a_stopped_one() {
 #[test]
 fn a_waiting_service_is_held_if_an_unclaimed_copy_may_be_newest() {
     for is_move_source in [true, false] {
-        let mut record = restored_with_copy("web", None).volume("data");
+        let mut record = restored_with_copy("web", None).volume(&"data".into());
         if is_move_source {
             record.issue_generation(NodeId::new(3), Stamp { id: 8, generation: 1 });
         }
@@ -513,9 +518,8 @@ fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
 }
 
 fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: Option<u64>) {
-    let (name, holder) = ("/srv".to_owned(), NodeId::new(holder));
-    let data =
-        [(name.clone(), Stamp::default()), ("data".to_owned(), Stamp { id: 5, generation: 2 })];
+    let (name, holder) = (DataName::new("/srv"), NodeId::new(holder));
+    let data = [(name.clone(), Stamp::default()), ("data".into(), Stamp { id: 5, generation: 2 })];
     let copy = ReportedCopy { id, data: data.into(), name, holder, promotion };
     let node = ReturningNode {
         id: NodeId::new(node),
@@ -540,7 +544,7 @@ fn the_claims_follow_a_standby_that_has_taken_over_since_the_backup() {
     ] {
         let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
         report_copy(&mut store, node, 900, holder, promotion);
-        let claims = ["/srv/db", "data"].map(|it| store.volume(it).claims[0].node.0.0);
+        let claims = ["/srv/db", "data"].map(|it| store.volume(&it.into()).claims[0].node.0.0);
         let found = store.standbys().iter().find(|it| it.is_unconfirmed).map(|it| it.node.0.0);
         assert_eq!((claims, found), (claimed_on, standby), "{case}");
         assert!(claims == [2, 2] || hold(&store).is_some(), "{case}");
@@ -556,7 +560,8 @@ fn a_standby_fails_over_only_from_a_holder_that_has_reconnected() {
     let is_refused = |store: &Store| {
         let problem = crate::data::standby::plan::Plan::of(&Catalog::new(store, None), &record)
             .failover_problem(&record);
-        problem.is_some_and(|it| it.contains("has not reconnected since the swarm was restored"))
+        problem
+            .is_some_and(|it| it.cause.contains("has not reconnected since the swarm was restored"))
     };
     assert!(is_refused(&store));
     reconnect(&mut store, 2, Vec::new());
@@ -589,7 +594,10 @@ fn a_reported_copy_replaces_only_an_earlier_standby_of_its_node() {
 fn a_copy_whose_standby_was_removed_before_the_backup_changes_nothing() {
     let mut store = restored(vec![claimed(2, "/srv/db", &[])]);
     report_copy(&mut store, 3, 1, 1, None);
-    assert!(store.standbys().is_empty() && store.volume("/srv/db").is_claimed_on(NodeId::new(2)));
+    assert!(
+        store.standbys().is_empty()
+            && store.volume(&"/srv/db".into()).is_claimed_on(NodeId::new(2))
+    );
 }
 
 #[test]
@@ -611,7 +619,7 @@ fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the
         DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut service.spec.labels);
         apply(&mut store, vec![standby, Object::Service(Box::new(service))], NOW);
         reconnect(&mut store, 3, vec![old]);
-        assert!(store.volume("/srv").is_claimed_on(NodeId::new(holder)));
+        assert!(store.volume(&"/srv".into()).is_claimed_on(NodeId::new(holder)));
         assert_eq!(active(&store).contains(&TaskId::new(11)), !is_after_restore);
     }
 }
@@ -648,7 +656,7 @@ fn a_scheduled_job_with_data_is_held_unless_its_last_run_had_the_same_definition
             restored(vec![Object::Service(Box::new(job)), Object::Task(Box::new(ended))]);
         reconnect(&mut store, 3, Vec::new());
         assert_eq!(hold(&store), None, "node 3 has no data");
-        let volume = NodeVolume { name: "data".to_owned(), local: true, ..<_>::default() };
+        let volume = NodeVolume { name: "data".into(), local: true, ..<_>::default() };
         reconnect_with(&mut store, 2, runs, Some(volume));
         assert_eq!(hold(&store).is_some(), is_held);
     }

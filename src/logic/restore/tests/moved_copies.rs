@@ -10,8 +10,8 @@ const TARGET: u128 = 3;
 /// The target of a move, with its published copy and the ID of the one that it has only staged.
 fn target(name: &str, published: Option<u64>, staged: Option<u64>) -> ReturningNode {
     let copies = published.map(|id| copy(name, id, 0));
-    let (binds, volumes) = copies.into_iter().partition(|copy| volume::is_bind(&copy.name));
-    let moved_copies = staged.map(|id| (name.to_owned(), id)).into_iter().collect();
+    let (binds, volumes) = copies.into_iter().partition(|copy| copy.name.is_bind());
+    let moved_copies = staged.map(|id| (name.into(), id)).into_iter().collect();
     ReturningNode {
         id: NodeId::new(TARGET),
         address: "10.1.0.3:2377".to_owned(),

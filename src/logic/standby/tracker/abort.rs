@@ -13,6 +13,7 @@
 //! | `Removing` | repeats the job | repeats the job |
 
 use skep_base::id::NodeId;
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Freshness, Phase, StandbyCommand};
 
 use super::{OUTAGE_MAX, RETRY_DELAY, Tracker, absence};
@@ -24,7 +25,7 @@ pub(super) struct OperationError {
     /// The node that has refused the operation. `None` if a repetition may succeed.
     pub refused_by: Option<NodeId>,
     pub kind: FailureKind,
-    pub message: String,
+    pub message: Problem,
 }
 
 impl OperationError {
@@ -82,7 +83,7 @@ impl Tracker {
     }
 
     /// Waits for an obstacle to pass, and aborts once the phase has stalled for [`OUTAGE_MAX`].
-    pub(super) fn stall(&mut self, error: String, cx: &mut Context<'_>) {
+    pub(super) fn stall(&mut self, error: Problem, cx: &mut Context<'_>) {
         self.waiting = Some(error.clone());
         let since = *self.stalled_since.get_or_insert(cx.now.mono);
         if cx.is_due(since + OUTAGE_MAX) {
@@ -90,7 +91,7 @@ impl Tracker {
         }
     }
 
-    pub(super) fn abort(&mut self, kind: FailureKind, error: String, cx: &mut Context<'_>) {
+    pub(super) fn abort(&mut self, kind: FailureKind, error: Problem, cx: &mut Context<'_>) {
         // The copy has aged while the phase ran, and must not look current when the phase ends.
         if matches!(self.record.phase, Phase::Verifying | Phase::Stopping(_))
             && self.record.copied.freshness == Freshness::Current

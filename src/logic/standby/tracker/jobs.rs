@@ -3,6 +3,7 @@
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::lease::format_span;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::standby::{
     FailureKind, Freshness, Goal, NodeAction, Phase, PromotionKind, StandbyCommand,
@@ -29,7 +30,7 @@ impl Tracker {
         match self.record.phase {
             // The backup may be old, and its promotion or restore may have ended long ago.
             Phase::Verifying | Phase::Stopping(_) if is_recovered => {
-                let error = "the swarm was recovered or restored from a backup".to_owned();
+                let error = Problem::new("the swarm was recovered or restored from a backup");
                 self.abort(FailureKind::Other, error, cx);
                 Vec::new()
             }
@@ -171,17 +172,18 @@ impl Tracker {
             && unfenced.is_none()
         {
             let seconds = self.plan.dead_after.0.div_ceil(Span::from_secs(1).0);
-            self.waiting = Some(format!(
+            self.waiting = Some(Problem::new(format!(
                 "the unreachable node may still run the tasks, for up to {} after its last contact",
                 format_span(Span::from_secs(seconds))
-            ));
+            )));
             let contact = cx.leader.last_contact(self.record.copied.holder).unwrap_or(absent_since);
             return cx.is_due(contact + self.plan.dead_after);
         }
         let Some(service) = self.plan.running.as_ref().or(unfenced) else { return true };
-        self.waiting = Some(format!("service {service} is stopping"));
+        self.waiting = Some(Problem::new(format!("service {service} is stopping")).about(service));
         if cx.is_due(self.phase_since + STOP_TIMEOUT) {
-            let error = format!("service {service} did not stop in time");
+            let error =
+                Problem::new(format!("service {service} did not stop in time")).about(service);
             self.abort(FailureKind::Other, error, cx);
         }
         false

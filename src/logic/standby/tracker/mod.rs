@@ -13,6 +13,7 @@ mod status;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::NodeState;
+use skep_model::problem::Problem;
 use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby, StandbyCommand};
 
 use super::Context;
@@ -53,11 +54,11 @@ pub(super) struct Tracker {
     /// When the job of `Publishing` succeeded.
     published_at: Option<Time>,
     /// Why a node has refused to copy the history.
-    history_error: Option<String>,
+    history_error: Option<Problem>,
     health: Health,
     destination: Destination,
     /// Why no job can start, or why the last job of a phase other than `Copying` failed.
-    waiting: Option<String>,
+    waiting: Option<Problem>,
 }
 
 impl Tracker {
@@ -248,8 +249,8 @@ impl Tracker {
 }
 
 /// Why a node cannot take a request.
-fn absence(node: NodeId, cx: &Context<'_>) -> Option<String> {
+fn absence(node: NodeId, cx: &Context<'_>) -> Option<Problem> {
     let store = cx.leader.store();
     let is_ready = store.node(node).is_some() && cx.leader.node_state(node) == NodeState::Ready;
-    (!is_ready).then(|| format!("{} is not connected", node_name(store, node)))
+    (!is_ready).then(|| Problem::new(format!("{} is not connected", node_name(store, node))))
 }

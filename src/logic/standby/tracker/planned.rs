@@ -1,12 +1,12 @@
 //! The jobs of planned work: the two phases around a switchover, and the shutdown of the holder.
 
 use skep_base::id::NodeId;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase};
-use skep_model::volume::argument;
 
 use super::{OUTAGE_MAX, Tracker, absence};
-use crate::data::standby::plan::{DISPLACED, node_name};
+use crate::data::standby::plan::{displaced, node_name};
 use crate::standby::Context;
 use crate::standby::io::Action;
 
@@ -29,7 +29,7 @@ impl Tracker {
     pub(super) fn reverse_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
         let (node, store) = (self.record.node, cx.leader.store());
         if self.plan.wanted.holder == node {
-            self.abort_reversal(DISPLACED.to_owned(), cx);
+            self.abort_reversal(displaced(), cx);
             return Vec::new();
         }
         if let Some(error) = absence(node, cx) {
@@ -62,26 +62,30 @@ impl Tracker {
     }
 
     /// Keeps waiting while the new holder, which has the history, may return.
-    pub(super) fn handle_refused_reuse(&mut self, error: String, cx: &mut Context<'_>) {
+    pub(super) fn handle_refused_reuse(&mut self, error: Problem, cx: &mut Context<'_>) {
         let (store, copied) = (cx.leader.store(), &self.record.copied);
         let Some(holder) = self.stalled_since.and(store.node(copied.holder)) else {
             return self.abort_reversal(error, cx);
         };
         let host = node_name(store, self.record.node);
-        let release = |it: &String| format!("'skep volume release --to {host} {}'", argument(it));
-        self.waiting = Some(format!(
-            "{} is not connected. If it is lost, return to the files that {host} had at the \
-             switchover with {}, and run 'skep volume standby rm {}' before you add a new standby",
-            holder.display_name(),
-            Vec::from_iter(copied.data.iter().map(release)).join(" and "),
-            argument(&self.record.name)
-        ));
+        let mut problem =
+            Problem::new(format!("{} is not connected", holder.display_name())).separated_by(". ");
+        let mut words =
+            format!("If it is lost, return to the files that {host} had at the switchover with");
+        for name in &copied.data {
+            problem = problem
+                .mention(words, format!("skep volume release --to {host} {}", name.argument()));
+            words = " and".to_owned();
+        }
+        let remove = format!("skep volume standby rm {}", self.record.name.argument());
+        self.waiting =
+            Some(problem.mention(", and run", remove).advise(" before you add a new standby"));
     }
 
     /// Continues as after any other promotion.
-    fn abort_reversal(&mut self, error: String, cx: &mut Context<'_>) {
-        let cause = Vec::from_iter(self.history_error.take().into_iter().chain([error])).join("; ");
-        let error = format!("the standby starts again without its history: {cause}");
+    fn abort_reversal(&mut self, error: Problem, cx: &mut Context<'_>) {
+        let cause = Problem::join(self.history_error.take().into_iter().chain([error]), "; ");
+        let error = cause.prefixed("the standby starts again without its history: ");
         self.abort(FailureKind::Other, error, cx);
     }
 
@@ -126,8 +130,10 @@ impl Tracker {
         let record = &self.record;
         let obstacle = match record.phase {
             Phase::Verifying | Phase::Stopping(Goal::Switchover | Goal::Restore(_)) => {
-                let error =
-                    format!("{} has shut down", node_name(cx.leader.store(), record.copied.holder));
+                let error = Problem::new(format!(
+                    "{} has shut down",
+                    node_name(cx.leader.store(), record.copied.holder)
+                ));
                 return self.abort(FailureKind::Other, error, cx);
             }
             Phase::Reversing => self.waiting.clone(),
@@ -137,10 +143,10 @@ impl Tracker {
             {
                 self.waiting.clone()
             }
-            _ => Some(format!("the standby is {}", record.state())),
+            _ => Some(Problem::new(format!("the standby is {}", record.state()))),
         };
         if let Some(reason) = obstacle {
-            self.rounds.at_shutdown.give_up(reason);
+            self.rounds.at_shutdown.give_up(reason.to_string());
         }
     }
 

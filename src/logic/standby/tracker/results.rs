@@ -1,6 +1,7 @@
 //! Handles the result of an operation: records what it has shown, and continues or ends the job.
 
 use skep_base::time::Time;
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, NodeAction, Phase, StandbyCommand, Summary};
 
 use super::Tracker;
@@ -38,14 +39,15 @@ impl Tracker {
     }
 
     fn describe_failure(&self, failure: Failure, cx: &Context<'_>) -> OperationError {
-        let Failure::Refused(node, kind, ref text) = failure else {
+        let Failure::Refused(node, kind, ref problem) = failure else {
             let message = failure.describe(cx.leader);
             return OperationError { refused_by: None, kind: FailureKind::Other, message };
         };
         let message = if kind == FailureKind::OlderSource {
             // The standby's node knows the holder only by its ID.
             let holder = self.plan.wanted.holder;
-            text.replace(&holder.to_string(), &node_name(cx.leader.store(), holder))
+            let host = node_name(cx.leader.store(), holder);
+            problem.clone().map_text(|text| text.replace(&holder.to_string(), &host))
         } else {
             failure.describe(cx.leader)
         };
@@ -135,7 +137,7 @@ impl Tracker {
         }
     }
 
-    fn record_disk_check(&mut self, now: Time, error: Option<String>) {
+    fn record_disk_check(&mut self, now: Time, error: Option<Problem>) {
         let has_recovered = error.is_none() && self.health.disk_error().is_some();
         if has_recovered {
             // The rounds have failed for the same reason, and need not wait for their delay.

@@ -1,6 +1,7 @@
 //! Describes the state of a standby for the API.
 
 use skep_base::time::Time;
+use skep_model::problem::Problem;
 use skep_model::standby::{Freshness, Phase};
 
 use super::Tracker;
@@ -17,7 +18,10 @@ impl Tracker {
             problems.dedup();
             problems.extend(self.rounds.image_error());
             if let Some(service) = self.awaited_service() {
-                problems.push(format!("the first copy waits for service {service} to start"));
+                problems.push(
+                    Problem::new(format!("the first copy waits for service {service} to start"))
+                        .about(service),
+                );
             }
         }
         let age = now.since(self.rounds.copied_at);
@@ -30,14 +34,14 @@ impl Tracker {
             can_copy,
             stop_after: self.plan.leases.iter().map(|lease| lease.stop_after()).min(),
             kill_after: self.plan.leases.iter().map(|lease| lease.kill_after()).max(),
-            problem: problems.join("; "),
+            problem: Problem::join(problems, "; "),
             problem_kind: self.rounds.conflict.unwrap_or_default(),
             destination_problem: destination_problem.unwrap_or_default(),
         }
     }
 
     /// Why rounds fail or cannot start.
-    fn round_problems(&self) -> Vec<String> {
+    fn round_problems(&self) -> Vec<Problem> {
         let Some(waiting) = self.waiting.clone() else {
             return Vec::from_iter(self.rounds.error().or_else(|| self.health.disk_error()));
         };
@@ -50,16 +54,16 @@ impl Tracker {
     }
 
     /// Why a promotion would fail, or an automatic failover would not begin.
-    fn promotion_problem(&self) -> Option<String> {
+    fn promotion_problem(&self) -> Option<Problem> {
         if let Some(problem) = &self.plan.promotion_problem {
             return Some(problem.clone());
         }
         if let Some(problem) = self.destination.problem() {
-            return Some(format!("a promotion would fail: {problem}"));
+            return Some(problem.clone().prefixed("a promotion would fail: "));
         }
         let is_automatic = self.record.settings.failover_after.is_some()
             && self.record.copied.freshness != Freshness::Incomplete;
         let problem = self.plan.failover_problem(&self.record).filter(|_| is_automatic)?;
-        Some(format!("no automatic failover, because {problem}"))
+        Some(problem.prefixed("no automatic failover, because "))
     }
 }

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::service::STOP_GRACE;
 use skep_model::service::{Mount, MountKind};
-use skep_model::task::{Task, TaskState};
-use skep_model::volume_copy::{ClaimedCopy, Claims};
+use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::volume_copy::{ClaimedCopy, Claims, Mismatch};
 
 use super::{config, fence};
 use crate::fixture;
@@ -38,10 +39,62 @@ fn assignments(task: &Task, claims: Claims) -> Input {
     })
 }
 
+/// The host compares each record with the one on its disk, which has no advisory fields.
+#[test]
+fn a_task_record_has_only_the_text_of_its_error() {
+    let mut task = fixture::task(1, 1);
+    (task.desired, task.status.state) = (TaskState::Running, TaskState::Preparing);
+    task.status.set_error(Mismatch::Missing.explain(&"data".into(), "pi1"));
+    let recovered = RecoveredTask {
+        task: task.clone(),
+        networks: Vec::new(),
+        chain_index: None,
+        container: RecoveredContainer::None,
+        rebooted: true,
+        check: None,
+    };
+    let mut worker = Worker::new(config(vec![recovered], fence(0)), NOW);
+    let mut out = Vec::new();
+    worker.step(NOW, assignments(&task, Claims::new()), &mut out);
+    let err = Problem::new("volume \"data\" is full").about("data");
+    let outcome = Outcome::Failed { err, temporary: false, starting: false };
+    worker.step(NOW, Input::ActionFinished { task: task.id, outcome }, &mut out);
+
+    let recorded = out.into_iter().filter_map(|output| match output {
+        Output::RunAction { action: Action::Prepare(prepare), .. } => Some(prepare.task),
+        Output::RunAction { record, .. } => Some(record?.task),
+        _ => None,
+    });
+    let statuses = Vec::from_iter(recorded.map(|task| task.status));
+    assert_eq!(statuses.len(), 2);
+    assert!(statuses.iter().all(|status| !status.err.is_empty() && status.problem.is_none()));
+}
+
+#[test]
+fn a_status_that_the_store_has_as_text_is_not_reported_again() {
+    let mut task = fixture::task(1, 1);
+    (task.desired, task.status.state) = (TaskState::Running, TaskState::Assigned);
+    let mut worker = Worker::new(config(Vec::new(), fence(0)), NOW);
+    step(&mut worker, assignments(&task, Claims::new()));
+    let mut report = |input| {
+        let mut out = Vec::new();
+        worker.step(NOW, input, &mut out);
+        out.into_iter().find_map(|output| match output {
+            Output::Report(mut report) => report.statuses.pop(),
+            _ => None,
+        })
+    };
+    let outcome = Outcome::AwaitsData { name: "data".into(), mismatch: Mismatch::Missing };
+    let (_, status) = report(Input::ActionFinished { task: task.id, outcome }).unwrap();
+    assert_eq!(status.error().names, ["data"]);
+    task.status = TaskStatus { problem: None, ..status };
+    assert_eq!(report(assignments(&task, Claims::new())), None);
+}
+
 /// One message stops the task and drops the claim, as after a standby has taken over.
 #[test]
 fn a_claim_outlives_the_record_from_which_its_writer_would_restart() {
-    let claims = Claims::from([("data".to_owned(), ClaimedCopy::default())]);
+    let claims = Claims::from([("data".into(), ClaimedCopy::default())]);
     let mut task = fixture::task(1, 1);
     (task.desired, task.status.state) = (TaskState::Running, TaskState::Running);
     task.spec.container.mounts.push(fixture::volume("data", &[]));
@@ -73,7 +126,7 @@ fn a_claim_outlives_the_record_from_which_its_writer_would_restart() {
 /// A worker that prepares its only task, and whose host has one claim.
 fn preparing(task: &Task, claim: &str) -> Worker {
     let mut worker = Worker::new(config(Vec::new(), fence(0)), NOW);
-    let claims = Claims::from([(claim.to_owned(), ClaimedCopy::default())]);
+    let claims = Claims::from([(claim.into(), ClaimedCopy::default())]);
     assert_eq!(step(&mut worker, assignments(task, claims)), [1]);
     worker
 }
@@ -134,7 +187,7 @@ fn another_service_is_not_prepared_against_a_retained_claim() {
     };
     let finished = |outcome| Input::ActionFinished { task: old.id, outcome };
     assert!(!prepares_new(Input::Assignments(both)));
-    let failure = Outcome::Failed { err: "exec".to_owned(), temporary: false, starting: true };
+    let failure = Outcome::Failed { err: "exec".into(), temporary: false, starting: true };
     assert!(!prepares_new(finished(failure)));
     assert!(prepares_new(finished(Outcome::Removed)));
 }
@@ -158,7 +211,7 @@ fn a_writer_is_recorded_as_stopped_during_its_grace_period() {
     (task.desired, task.status.state) = (Running, Running);
     task.spec.container.mounts.push(fixture::volume("data", &[]));
     let finished = |outcome| Input::ActionFinished { task: task.id, outcome };
-    let failure = Outcome::Failed { err: "disk full".to_owned(), temporary: true, starting: false };
+    let failure = Outcome::Failed { err: "disk full".into(), temporary: true, starting: false };
     for written in [Outcome::Persisted, failure] {
         let recovered = RecoveredTask {
             task: task.clone(),

@@ -46,7 +46,7 @@ impl World {
             (Action::Persist, _) => Outcome::Persisted,
             (_, Err(temporary)) => {
                 let starting = matches!(action, Action::Start { .. });
-                Outcome::Failed { err: "injected failure".to_owned(), temporary, starting }
+                Outcome::Failed { err: "injected failure".into(), temporary, starting }
             }
             (Action::Prepare(_), Ok(())) => {
                 dir.container = Container::Created;

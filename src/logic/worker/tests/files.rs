@@ -140,7 +140,7 @@ fn files_are_requested_once_sealed_before_use_and_dropped_with_their_last_task()
 fn sealed_files_serve_a_reboot_and_successors_without_a_manager() {
     let mut node = Node::boot(&[task(1, &[1])], secrets(&[1, 2]));
     assert_eq!(node.advance(STARTUP_HOLD), ["seal s1", "prepare data1"]);
-    let (task, err) = (TaskId::new(1), "no".to_owned());
+    let (task, err) = (TaskId::new(1), "no".into());
     let failed = Outcome::Failed { err, temporary: false, starting: true };
     assert_eq!(node.step(Input::ActionFinished { task, outcome: failed }), NONE);
     assert_eq!(node.step(Input::ActionFinished { task, outcome: Outcome::Cleaned }), NONE);

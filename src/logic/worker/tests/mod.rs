@@ -373,10 +373,9 @@ impl Harness {
             "removed" => Outcome::Removed,
             "persisted" => Outcome::Persisted,
             "late" => Outcome::LeaseExpired,
-            "unmounted" => Outcome::AwaitsMount {
-                point: "/usb".to_owned(),
-                err: "waiting for /usb".to_owned(),
-            },
+            "unmounted" => {
+                Outcome::AwaitsMount { point: "/usb".to_owned(), err: "waiting for /usb".into() }
+            }
             _ => panic!("unknown outcome {text:?}"),
         };
         let is_unknown = outcome == Outcome::Removed && self.unassigned.remove(&task);
@@ -467,7 +466,7 @@ impl Harness {
             }
             "did" => self.complete_action(id(target), text),
             "failed" | "temporary" | "nostart" => {
-                let (err, temporary) = (text.to_owned(), keyword == "temporary");
+                let (err, temporary) = (text.into(), keyword == "temporary");
                 let starting = keyword == "nostart";
                 self.finish_action(id(target), Outcome::Failed { err, temporary, starting });
             }
@@ -481,7 +480,7 @@ impl Harness {
             "applied" => {
                 let refused = text.split_once(' ').map(|(port, reason)| RefusedPort {
                     key: ListenKey::any(port.parse().unwrap(), Protocol::Tcp),
-                    reason: reason.to_owned(),
+                    reason: reason.into(),
                 });
                 let (generation, refused) = (target.parse().unwrap(), Vec::from_iter(refused));
                 self.step(Input::RoutesApplied { generation, refused });

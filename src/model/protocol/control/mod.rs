@@ -14,6 +14,7 @@ use skep_base::encoding::schema;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::id::NodeId;
 
+use crate::problem::Problem;
 use crate::protocol::route::{
     LISTENERS_MAX, ListenKey, Listener, OVERLAY_MAX, OverlayKey, OverlayRoute,
 };
@@ -158,25 +159,28 @@ pub enum PortFault {
     Errno(i32),
 }
 
-impl fmt::Display for PortError {
-    /// The message for the user.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl PortError {
+    #[must_use]
+    pub fn problem(&self) -> Problem {
         let key = self.key;
+        let cannot_open =
+            |cause: &str| Problem::new(format!("port {key} cannot be opened: {cause}"));
         match self.fault {
-            PortFault::InUse => write!(
-                f,
-                "port {key} is already in use by another program; stop it or publish another port"
-            ),
-            PortFault::NoSuchAddress => {
-                write!(f, "port {key} cannot be opened: this host does not have the address")
+            PortFault::InUse => {
+                Problem::new(format!("port {key} is already in use by another program"))
+                    .separated_by("; ")
+                    .advise("stop it or publish another port")
             }
-            PortFault::Forbidden => {
-                write!(f, "port {key} cannot be opened: permission denied")
-            }
-            PortFault::Errno(errno) => {
-                write!(f, "port {key} cannot be opened: OS error {errno}")
-            }
+            PortFault::NoSuchAddress => cannot_open("this host does not have the address"),
+            PortFault::Forbidden => cannot_open("permission denied"),
+            PortFault::Errno(errno) => cannot_open(&format!("OS error {errno}")),
         }
+    }
+}
+
+impl fmt::Display for PortError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.problem().fmt(f)
     }
 }
 

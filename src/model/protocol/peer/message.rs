@@ -11,6 +11,7 @@ use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
     Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
 };
+use crate::data_name::DataName;
 use crate::floating_ip::ProbeReport;
 use crate::image::collection::{ImageNames, ImageUses};
 use crate::image::inventory::Inventory;
@@ -156,7 +157,7 @@ messages! {
         /// A message of a running exec session.
         Exec(ExecMessage) = PEER_EXEC(291), JOIN_BYTES_MAX;
         /// In a request, volumes of the caller. In the response, those that services refer to.
-        VolumeNames(BTreeSet<String>) = PEER_VOLUME_NAMES(295), MEMBER_BYTES_MAX;
+        VolumeNames(BTreeSet<DataName>) = PEER_VOLUME_NAMES(295), MEMBER_BYTES_MAX;
         /// The images that the caller could remove.
         ImageNames(Vec<ImageNames>) = PEER_IMAGE_NAMES(330), MEMBER_BYTES_MAX;
         /// The response to `ImageNames`.

@@ -134,7 +134,7 @@ fn frames_are_frozen_and_round_trip() {
 
 #[test]
 fn volume_names_have_golden_bytes() {
-    let message = Message::VolumeNames(["data".to_owned()].into());
+    let message = Message::VolumeNames(["data".into()].into());
     let mut bytes = Vec::new();
     message.encode_into(2, &mut bytes).unwrap();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

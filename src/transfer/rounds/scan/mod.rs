@@ -113,14 +113,18 @@ pub(super) fn scan(
         Ok(()) => None,
         Err(Stop::Sink(error)) => return Err(error.into()),
         Err(Stop::Read(error)) if error.kind() == io::ErrorKind::TimedOut && deadline.is_some() => {
-            Some(PassError::Failed(format!(
-                "the pause reached its limit while reading {path:?}: raise {PAUSE_SETTING}"
-            )))
+            Some(PassError::Failed(
+                format!(
+                    "the pause reached its limit while reading {path:?}: raise {PAUSE_SETTING}"
+                )
+                .into(),
+            ))
         }
         Err(Stop::Read(error)) => Some(PassError::file("read", &path, &error)),
-        Err(corrupt @ Stop::Corrupt) => {
-            Some(PassError::FailedWith(FailureKind::ContentMismatch, format!("{path:?} {corrupt}")))
-        }
+        Err(corrupt @ Stop::Corrupt) => Some(PassError::FailedWith(
+            FailureKind::ContentMismatch,
+            format!("{path:?} {corrupt}").into(),
+        )),
     };
     sink.write(Change::EndOfPass, &[])?;
     reason.map_or(Ok(pass), |reason| Err(RoundError::Suspended(reason)))

@@ -119,9 +119,10 @@ pub fn is_intact(path: &Path) -> Result<bool, PassError> {
 /// Emits nothing of a damaged file.
 pub fn read_segment(path: &Path, sink: &mut dyn Sink) -> Result<(), PassError> {
     if !is_intact(path)? {
-        return Err(PassError::Failed(format!(
-            "{path:?} is missing or damaged, so the states before it cannot be restored"
-        )));
+        return Err(PassError::Failed(
+            format!("{path:?} is missing or damaged, so the states before it cannot be restored")
+                .into(),
+        ));
     }
     replay(&mut File::open(path).map_err(|error| failed(path, &error))?, sink)
 }

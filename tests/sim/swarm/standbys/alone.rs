@@ -4,10 +4,11 @@
 
 use skep_base::time::Span;
 use skep_logic::command::Command;
+use skep_model::data_name::DataName;
 use skep_model::service::Mode;
 use skep_model::standby::{Goal, Settings, Standby, StandbyCommand};
 
-use super::GROUPS;
+use super::data_of;
 use crate::net::Partition;
 use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
@@ -48,7 +49,7 @@ pub(super) fn two_managers_with_a_writer(options: &RunOptions) -> World {
             .all(|it| it.manager().is_some_and(|it| it.raft().members().voters.len() == 2))
     });
     let mut service = spec("db", "run", Mode::Replicated { replicas: 1 }, 0);
-    GROUPS[0].iter().for_each(|data| volumes::add_data(&mut service, data));
+    data_of(0).iter().for_each(|data| volumes::add_data(&mut service, data));
     let Ok(command) = world.up(vec![service]) else { panic!("the deploy is refused") };
     world.script.extend(command);
     world.settle_writer();
@@ -56,7 +57,7 @@ pub(super) fn two_managers_with_a_writer(options: &RunOptions) -> World {
 }
 
 impl World {
-    pub(in crate::swarm) fn use_unconfirmed(&mut self, machine: usize, data: Vec<String>) {
+    pub(in crate::swarm) fn use_unconfirmed(&mut self, machine: usize, data: Vec<DataName>) {
         self.machines[machine].runtime.volumes.permitted.extend(data);
     }
 
@@ -99,7 +100,7 @@ impl World {
     }
 
     pub(super) fn set_standby(&mut self, settings: Settings) {
-        let (name, wanted) = (GROUPS[0][0].to_owned(), Vec::new());
+        let (name, wanted) = (data_of(0).remove(0), Vec::new());
         let add = StandbyCommand::Add { name, node: None, settings, excluded: None, wanted };
         self.script.push_back(Command::Standby(add));
         self.settle_writer();

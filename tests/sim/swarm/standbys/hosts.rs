@@ -5,6 +5,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_logic::standby::io::Operation;
 use skep_logic::volume_moves::io::Failure;
+use skep_model::data_name::DataName;
 use skep_model::restore_point::Reason;
 use skep_model::standby::NodeAction;
 use skep_model::volume_copy::Stamp;
@@ -15,7 +16,7 @@ use crate::swarm::World;
 use crate::swarm::volume_disk::{DataWrite, VolumeDisk};
 
 /// The content of each volume.
-pub(super) type Files = BTreeMap<String, Vec<DataWrite>>;
+pub(super) type Files = BTreeMap<DataName, Vec<DataWrite>>;
 
 /// The volumes of a group at one instant.
 #[derive(Clone, Debug)]
@@ -54,7 +55,7 @@ pub(crate) struct Restore {
 }
 
 pub(super) fn refusal(node: NodeId, reason: &str) -> Failure {
-    Failure::Refused(node, <_>::default(), reason.to_owned())
+    Failure::Refused(node, <_>::default(), reason.into())
 }
 
 pub(super) fn require(condition: bool, node: NodeId, reason: &str) -> Result<(), Failure> {
@@ -211,7 +212,7 @@ impl World {
                 restore.filter(|restore| restore.step.is_none_or(|current| current == step));
             let restore = restore.ok_or_else(|| refusal(holder, "the changes are missing"))?;
             if is_read_only {
-                return Err(Failure::Unavailable(holder, "read-only file system".to_owned()));
+                return Err(Failure::Unavailable(holder, "read-only file system".into()));
             }
             restore.step = Some(step);
             let Some(restored) = restore.remaining.remove(name) else { continue };

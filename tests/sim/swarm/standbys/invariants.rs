@@ -6,6 +6,7 @@ use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::node::Node;
 use skep_logic::standby::io::Operation;
+use skep_model::data_name::DataName;
 use skep_model::engine::state::StandbyState;
 use skep_model::node::NodeState;
 use skep_model::standby::{Freshness, Goal, Phase, Standby};
@@ -13,7 +14,7 @@ use skep_model::task::Task;
 use skep_model::volume_move::VolumeMove;
 
 use super::hosts::{Files, Point};
-use super::{GROUPS, TICK, group_of};
+use super::{GROUPS, TICK, data_of, group_of};
 use crate::faults::count;
 use crate::swarm::World;
 use crate::swarm::volume_disk::DataWrite;
@@ -111,7 +112,7 @@ impl World {
         let is_blocked = self.machines.iter().any(|it| it.serves_sessions() && it.disk.full);
         let (host, group) = (&mut self.machines[machine], &mut self.standbys.groups[index]);
         let is_holder = group.holder == Some(host.id);
-        for name in GROUPS[index] {
+        for name in &data_of(index) {
             let content = &mut host.runtime.volumes.get_or_create(name, write.serial).content;
             assert!(
                 !is_holder || *content == group.content,
@@ -127,7 +128,7 @@ impl World {
         }
     }
 
-    pub(super) fn progress_of(&self, volume: &str) -> Progress {
+    pub(super) fn progress_of(&self, volume: &DataName) -> Progress {
         let active_ticks = self.standbys.groups[group_of(volume)].active_ticks;
         Progress { active_ticks, elections: self.reference.last.1 }
     }

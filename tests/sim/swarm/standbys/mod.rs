@@ -21,6 +21,7 @@ use std::ops::Range;
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
+use skep_model::data_name::DataName;
 
 use super::{Event, World};
 use crate::net::Partition;
@@ -86,8 +87,12 @@ pub(super) struct Standbys {
     present_at: BTreeMap<(usize, NodeId), Time>,
 }
 
-fn group_of(volume: &str) -> usize {
-    GROUPS.iter().position(|it| it.contains(&volume)).expect("every volume is in a group")
+fn data_of(group: usize) -> Vec<DataName> {
+    GROUPS[group].iter().copied().map(DataName::new).collect()
+}
+
+fn group_of(volume: &DataName) -> usize {
+    GROUPS.iter().position(|it| it.contains(&volume.as_str())).expect("every volume is in a group")
 }
 
 impl World {
@@ -103,7 +108,7 @@ impl World {
             let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
             tasks.into_iter().for_each(|task| self.write_group(machine, task));
             if self.random.one_in(Stream::Outages, 60) {
-                self.add_stale_files(machine, GROUPS[0][0]);
+                self.add_stale_files(machine, &data_of(0)[0]);
             }
         }
         if self.random.one_in(Stream::Outages, 25) {

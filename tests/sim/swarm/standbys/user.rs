@@ -3,11 +3,12 @@
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_logic::command::Command;
+use skep_model::data_name::DataName;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec};
 use skep_model::standby::{Freshness, Goal, Phase, Settings, Standby, StandbyCommand};
 use skep_model::volume_move::MoveCommand;
 
-use super::{GROUPS, group_of};
+use super::{GROUPS, data_of, group_of};
 use crate::random::Stream;
 use crate::swarm::workload::spec;
 use crate::swarm::{World, volumes};
@@ -54,7 +55,7 @@ impl World {
             13 if self.random.one_in(Stream::StandbyWorkload, 3) => {
                 Some(Command::RemoveService { id: service.id })
             }
-            13 => self.down(GROUPS[group][0]),
+            13 => self.down(&data_of(group)[0]),
             14 => Some(Command::Transfer { to: None }),
             15..=30 if !is_holder_connected && record.settings.failover_after.is_none() => {
                 begin(Goal::Promotion)
@@ -66,8 +67,8 @@ impl World {
     }
 
     /// Claimed data of the standby's group that no round has copied.
-    fn uncopied_data(&self, record: &Standby) -> Option<String> {
-        let names = GROUPS[group_of(&record.name)].iter().map(|it| (*it).to_owned());
+    fn uncopied_data(&self, record: &Standby) -> Option<DataName> {
+        let names = data_of(group_of(&record.name)).into_iter();
         let mut uncopied = names.filter(|it| !record.copied.data.contains(it));
         uncopied.find(|it| !self.reference.store.volume(it).claims.is_empty())
     }
@@ -98,7 +99,7 @@ impl World {
 
     /// Deploys all services of a group, one of them perhaps with another image.
     fn deploy_group(&mut self, group: usize, changed: Option<&str>) -> Option<Command> {
-        let (existing, mut specs) = (self.services_on(GROUPS[group][0]), Vec::new());
+        let (existing, mut specs) = (self.services_on(&data_of(group)[0]), Vec::new());
         for (name, _) in SERVICES.into_iter().filter(|it| it.1 == group) {
             let old = existing.iter().find(|it| it.spec.name.as_str() == name);
             let mut spec = old.map_or_else(|| self.writer_spec(name, group), |it| it.spec.clone());
@@ -118,7 +119,7 @@ impl World {
         let graces = [None, Some(1), Some(3), Some(15)];
         spec.task.container.stop_grace =
             self.random.pick(Stream::StandbyWorkload, &graces).flatten().map(Span::from_secs);
-        GROUPS[group].iter().for_each(|data| volumes::add_data(&mut spec, data));
+        data_of(group).iter().for_each(|data| volumes::add_data(&mut spec, data));
         // The first member of a group must not decide alone where the group can run.
         if name != "db" {
             self.add_requirement(&mut spec.task, group);
@@ -141,7 +142,7 @@ impl World {
             )),
             ..Settings::default()
         };
-        let name = self.random.pick(Stream::StandbyWorkload, GROUPS[group])?.to_owned();
+        let name = DataName::new(self.random.pick(Stream::StandbyWorkload, GROUPS[group])?);
         let node = self
             .random
             .pick(Stream::StandbyWorkload, &nodes)
@@ -156,8 +157,8 @@ impl World {
     }
 
     /// The node whose copy the user chooses for a lost volume. Each promotion leaves one behind.
-    pub(in crate::swarm) fn old_holder(&self, volume: &str) -> Option<NodeId> {
-        let group = self.scenario.standbys.then(|| GROUPS[group_of(volume)])?;
+    pub(in crate::swarm) fn old_holder(&self, volume: &DataName) -> Option<NodeId> {
+        let group = self.scenario.standbys.then(|| data_of(group_of(volume)))?;
         let mut nodes = self.reference.store.nodes();
         nodes.find(|node| group.iter().all(|it| node.volume(it).is_some())).map(|it| it.id)
     }
@@ -171,7 +172,7 @@ impl World {
         let mut waiting = store.tasks().filter(|it| self.scenario.standbys && it.is_active());
         waiting.find_map(|task| {
             let (first, second) = task.status.err.split_once(", but ")?;
-            let volume = first.split('"').nth(1)?.to_owned();
+            let volume = DataName::new(first.split('"').nth(1)?);
             let is_released = self.is_group_released(group_of(&volume));
             let start = MoveCommand::Start { volume, from: node(first), to: node(second) };
             is_released.then_some(Command::MoveVolume(start))

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use skep_archive::for_each_file;
 use skep_archive::origin::{Files, Summary};
 use skep_base::units::human_size_3;
-use skep_model::volume::argument;
+use skep_model::data_name::DataName;
+use skep_model::problem::argument;
 
 /// Data counts as lost if its files have shrunk by this factor.
 const SHRINK_FACTOR: u64 = 10;
@@ -48,11 +49,11 @@ impl ArchivedCopy {
 
     /// The innermost of these named archives that may have `name`.
     pub(super) fn find<'a>(
-        name: &str,
-        archives: impl Iterator<Item = (&'a str, &'a Self)>,
+        name: &DataName,
+        archives: impl Iterator<Item = (&'a DataName, &'a Self)>,
     ) -> Option<Self> {
         let copies = archives.filter_map(|(outer, copy)| {
-            let inner = Path::new(name).strip_prefix(outer).ok()?.to_owned();
+            let inner = Path::new(name.as_str()).strip_prefix(outer.as_str()).ok()?.to_owned();
             Some(Self { inner, ..copy.clone() })
         });
         copies.min_by_key(|copy| copy.inner.components().count())

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use skep_archive::{Backup, find_directories, mounts};
 use skep_compose::node::Node;
 use skep_compose::project::Project;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{LeftOut, ProjectFiles, ProjectGroup, ProjectState};
 use skep_model::engine::project_backup::{MANIFEST, SavedService, is_directory_name};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::volume::DataStatus;
 use skep_model::label;
-use skep_model::local_data::contains;
+use skep_model::problem::{Details, Problem, argument};
 use skep_model::standby::READ_ONLY_BYTES_MAX;
-use skep_model::volume::{argument, is_bind};
 
 use super::targets::real_name;
 use crate::args::compose_data::Backup as Args;
@@ -28,7 +28,7 @@ const CONTAINS_FOLDER: &str = "it contains the project's folder";
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
     pub client: Client,
-    pub names: Vec<String>,
+    pub names: Vec<DataName>,
     pub bytes: u64,
     /// The name of the node to which it is tied, or an empty string.
     pub node: String,
@@ -43,12 +43,14 @@ pub(super) struct Content {
     pub skipped: Vec<PathBuf>,
     pub left_out: Vec<LeftOut>,
     /// What `--exclude` names.
-    pub excluded: Vec<String>,
+    pub excluded: Vec<DataName>,
     /// The files of the folder that the project reads through a symbolic link.
-    pub linked_files: Vec<String>,
+    pub linked_files: Vec<DataName>,
     /// The binds whose originals are in the archive of the folder. `up` copies them to their nodes.
-    configuration: Vec<String>,
-    pub warnings: Vec<String>,
+    configuration: Vec<DataName>,
+    pub warnings: Vec<Problem>,
+    /// The fields of the reasons in `left_out`.
+    pub details: Details,
     pub bytes: u64,
 }
 
@@ -60,49 +62,54 @@ impl Content {
         files: &ProjectFiles,
         state: &ProjectState,
         target: &Path,
-        kept: Vec<String>,
+        kept: Vec<DataName>,
         ctx: &Context,
     ) -> Result<Self, CliError> {
-        let folder = files.directory.as_str();
+        let (directory, folder) = (Path::new(&files.directory), &DataName::new(&files.directory));
         let [excluded, mut included] = [&args.exclude, &args.include]
             .map(|all| Vec::from_iter(all.iter().map(|it| resolve(it, name, state))));
         let data = Vec::from_iter(state.groups.iter().flat_map(|it| &it.data));
-        let is_plain = |path: &str| {
-            contains(folder, path)
-                && Path::new(path).symlink_metadata().is_ok()
-                && !data
-                    .iter()
-                    .any(|it| *it != folder && contains(it, path) && !contains(it, folder))
+        let is_plain = |path: &DataName| {
+            folder.contains(path)
+                && path.bind_path().is_some_and(|path| path.symlink_metadata().is_ok())
+                && !data.iter().any(|it| *it != folder && it.contains(path) && !it.contains(folder))
         };
         if let Some(other) =
             excluded.iter().chain(&included).find(|it| !data.contains(it) && !is_plain(it))
         {
-            return Err(plain(format!(
-                "{other:?} is neither a separate mount nor a file of the project's folder: name one of {data:?}"
-            )));
+            let cause = format!(
+                "{other:?} is neither a separate mount nor a file of the project's folder: name \
+                 one of {data:?}"
+            );
+            return Err(plain(Problem::new(cause).about(other).about_all(data)));
         }
         included.extend(kept);
-        let mut content = Self { left_out: state.unclaimed.clone(), ..Self::default() };
-        content.left_out.retain(|it| !contains(folder, &it.name));
+        let mut content = Self {
+            left_out: state.unclaimed.clone(),
+            details: state.details.clone(),
+            ..Self::default()
+        };
+        content.left_out.retain(|it| !folder.contains(&it.name));
         excluded.iter().for_each(|name| content.leave_out(name, "it is excluded"));
         let own = ctx.client.brief_info()?.swarm.node_id;
         let real_target = mounts::resolve(target);
         for group in &state.groups {
             content.add_configuration(group, folder, &ctx.client);
             let names = content.add_group(group, folder, &included, &ctx.client)?;
-            let has_target =
-                |name: &&String| real_target.starts_with(mounts::resolve(name.as_ref()));
+            let has_target = |name: &&DataName| {
+                name.bind_path().is_some_and(|path| real_target.starts_with(mounts::resolve(path)))
+            };
             if let Some(outer) = names.iter().filter(|_| group.node_id == own).find(has_target) {
-                return Err(plain(format!(
-                    "the backup would contain itself: name a folder outside {outer}"
-                )));
+                let cause =
+                    format!("the backup would contain itself: name a folder outside {outer}");
+                return Err(plain(Problem::new(cause).about(outer)));
             }
             if content.is_folder_data && names.iter().any(|it| it == folder) && group.node_id != own
             {
-                return Err(plain(format!(
-                    "a service writes to the project's folder on {}: run 'skep compose move' first",
-                    group.node_name
-                )));
+                let cause =
+                    format!("a service writes to the project's folder on {}", group.node_name);
+                let problem = Problem::new(cause).mention("run", "skep compose move");
+                return Err(plain(problem.advise(" first")));
             }
         }
         if !content.is_folder_data {
@@ -111,44 +118,50 @@ impl Content {
                 .copied()
                 .filter(|it| !content.is_configuration(it))
                 .chain(&excluded)
-                .filter(|it| *it != folder && contains(folder, it));
-            content.skipped = inside.flat_map(|it| with_replaced(Path::new(it))).collect();
-            content.skip_backups(Path::new(folder), &real_target);
-            content.bytes += Backup::estimate(Path::new(folder), &content.skipped);
+                .filter(|it| *it != folder && folder.contains(it));
+            content.skipped =
+                inside.filter_map(DataName::bind_path).flat_map(with_replaced).collect();
+            content.skip_backups(directory, &real_target);
+            content.bytes += Backup::estimate(directory, &content.skipped);
         }
         content.excluded = excluded;
-        files.files.iter().for_each(|file| content.add_file(&file.path, folder, &ctx.client));
+        files
+            .files
+            .iter()
+            .for_each(|file| content.add_file(Path::new(&file.path), directory, &ctx.client));
         Ok(content)
     }
 
     /// Adds a file that the project reads, unless another archive has its content.
-    fn add_file(&mut self, path: &str, folder: &str, client: &Client) {
-        let mut exported = self.exports.iter().flat_map(|export| &export.names);
-        let mount = exported.find(|name| *name != folder && contains(name, path)).cloned();
-        if let Some(mount) = mount {
-            let real = mounts::resolve(path.as_ref());
-            if !real.starts_with(mounts::resolve(mount.as_ref())) {
-                let reason = format!("only the link {path} in a mounted directory leads to it");
-                self.leave_out(&real.to_string_lossy(), &reason);
+    fn add_file(&mut self, path: &Path, folder: &Path, client: &Client) {
+        let name = DataName::from_path(path);
+        let exported = self.exports.iter().flat_map(|export| &export.names);
+        let mut around =
+            exported.filter(|outer| outer.contains(&name)).filter_map(DataName::bind_path);
+        if let Some(mount) = around.find(|mount| *mount != folder) {
+            let real = mounts::resolve(path);
+            if !real.starts_with(mounts::resolve(mount)) {
+                let reason = format!("only the link {name} in a mounted directory leads to it");
+                let reason = self.details.record(Problem::new(reason).about(name));
+                self.leave_out(&DataName::from_path(&real), &reason);
             }
-        } else if let Ok(inner) = Path::new(path).strip_prefix(folder) {
-            let is_linked =
-                mounts::resolve(path.as_ref()) != mounts::resolve(folder.as_ref()).join(inner);
-            if is_linked && !self.is_excluded(path) && Path::new(path).is_file() {
-                self.linked_files.push(path.to_owned());
+        } else if let Ok(inner) = path.strip_prefix(folder) {
+            let is_linked = mounts::resolve(path) != mounts::resolve(folder).join(inner);
+            if is_linked && !self.is_excluded(&name) && path.is_file() {
+                self.linked_files.push(name);
             }
         } else {
             self.exports.push(Export {
                 client: client.clone(),
-                names: vec![path.to_owned()],
+                names: vec![name],
                 bytes: 0,
                 node: String::new(),
             });
         }
     }
 
-    fn leave_out(&mut self, name: &str, reason: &str) {
-        self.left_out.push(LeftOut { name: name.to_owned(), reason: reason.to_owned() });
+    fn leave_out(&mut self, name: &DataName, reason: &str) {
+        self.left_out.push(LeftOut { name: name.clone(), reason: reason.to_owned() });
     }
 
     /// Leaves the new backup out of the archive of the folder, and any other that is in the folder.
@@ -157,57 +170,58 @@ impl Content {
         self.skipped.extend(inner_target.map(|inner| folder.join(inner)));
         for inner in find_directories(folder, &self.skipped, is_directory_name) {
             let archives = folder.join(inner);
-            self.leave_out(&archives.to_string_lossy(), "it is another backup");
+            self.leave_out(&DataName::from_path(&archives), "it is another backup");
             self.skipped.extend([archives.with_file_name(MANIFEST), archives]);
         }
     }
 
     /// Whether the backup saves this volume or bind source, or leaves it out on purpose.
-    pub(super) fn accounts_for(&self, name: &str) -> bool {
-        self.saves(name) || self.left_out.iter().any(|left_out| contains(&left_out.name, name))
+    pub(super) fn accounts_for(&self, name: &DataName) -> bool {
+        self.saves(name) || self.left_out.iter().any(|left_out| left_out.name.contains(name))
     }
 
     /// Whether no archive has this data, on purpose.
-    pub(super) fn leaves_out(&self, name: &str) -> bool {
+    pub(super) fn leaves_out(&self, name: &DataName) -> bool {
         let is_above_folder = |left_out: &LeftOut| left_out.reason == CONTAINS_FOLDER;
         self.left_out
             .iter()
-            .any(|it| it.name == name || (contains(&it.name, name) && !is_above_folder(it)))
+            .any(|it| it.name == *name || (it.name.contains(name) && !is_above_folder(it)))
     }
 
-    pub(super) fn saves(&self, name: &str) -> bool {
+    pub(super) fn saves(&self, name: &DataName) -> bool {
         let exported = self.exports.iter().flat_map(|export| &export.names);
         self.is_configuration(name)
-            || exported.chain(&self.linked_files).any(|other| contains(other, name))
+            || exported.chain(&self.linked_files).any(|other| other.contains(name))
     }
 
-    pub(super) fn is_excluded(&self, name: &str) -> bool {
-        self.excluded.iter().any(|excluded| contains(excluded, name))
+    pub(super) fn is_excluded(&self, name: &DataName) -> bool {
+        self.excluded.iter().any(|excluded| excluded.contains(name))
     }
 
     /// The binds whose originals are in the archive of `folder`, relative to it.
     pub(super) fn configuration_in(&self, folder: &str) -> Vec<String> {
-        let paths = self.configuration.iter().map(Path::new);
+        let paths = self.configuration.iter().filter_map(DataName::bind_path);
         let inner = paths.filter_map(|path| path.strip_prefix(folder).ok());
         inner.map(|path| path.display().to_string()).collect()
     }
 
-    fn is_configuration(&self, name: &str) -> bool {
-        self.configuration.iter().any(|it| contains(it, name))
+    fn is_configuration(&self, name: &DataName) -> bool {
+        self.configuration.iter().any(|it| it.contains(name))
     }
 
-    fn add_configuration(&mut self, group: &ProjectGroup, folder: &str, client: &Client) {
+    fn add_configuration(&mut self, group: &ProjectGroup, folder: &DataName, client: &Client) {
         for name in group.data.iter().filter(|it| group.read_only.contains(it)) {
-            let path = format!("/skep/data?version=true&name={}", encode(name));
+            let path = format!("/skep/data?version=true&name={}", encode(name.as_str()));
             let status = |client: &Client| client.get::<DataStatus>(&path).ok();
-            let real = |path: &str| Path::new(path).canonicalize().ok();
-            let is_inside = Path::new(name).strip_prefix(folder).is_ok_and(|rest| {
-                name != folder
-                    && real(name).is_some()
-                    && real(name) == real(folder).map(|it| it.join(rest))
-            });
+            let real = |name: &DataName| name.bind_path()?.canonicalize().ok();
+            let is_inside =
+                Path::new(name.as_str()).strip_prefix(folder.as_str()).is_ok_and(|rest| {
+                    name != folder
+                        && real(name).is_some()
+                        && real(name) == real(folder).map(|it| it.join(rest))
+                });
             let is_separate = group.data.iter().all(|it| {
-                it == name || !contains(it, name) || (it == folder && group.read_only.contains(it))
+                it == name || !it.contains(name) || (it == folder && group.read_only.contains(it))
             });
             let here = (is_inside && is_separate).then(|| status(client)).flatten();
             let Some(here) = here.filter(|here| here.version.is_some()) else { continue };
@@ -215,35 +229,42 @@ impl Content {
             let edits =
                 status(&client.on_node(&group.node_id)).and_then(|there| here.edits(&there));
             if edits.is_some_and(|edits| !edits.theirs.is_empty() || !edits.conflicts.is_empty()) {
-                self.warnings.push(format!(
-                    "the backup has {name} as it is here, but the service uses a newer version on {}: copy that here with 'skep volume sync {} {}'",
-                    group.node_name,
-                    argument(name),
-                    argument(&group.node_name)
-                ));
+                let node = &group.node_name;
+                let cause = format!(
+                    "the backup has {name} as it is here, but the service uses a newer version on \
+                     {node}"
+                );
+                let sync = format!("skep volume sync {} {}", name.argument(), argument(node));
+                self.warnings
+                    .push(Problem::new(cause).about(name).run("copy that here with", sync));
             }
         }
     }
 
     /// The managers list a volume for a moment after `volume rm` has returned. It does not count as
     /// left out, so the backup still refuses to replace a previous one that has it.
-    fn drop_removed_volumes(&mut self, names: &mut Vec<String>, node: &Client, host: &str) {
-        let is_removed = |name: &mut String| {
-            let status = || node.get::<DataStatus>(&format!("/skep/data?name={}", encode(name)));
-            !is_bind(name) && status().is_ok_and(|status| !status.exists)
+    fn drop_removed_volumes(&mut self, names: &mut Vec<DataName>, node: &Client, host: &str) {
+        let is_removed = |name: &mut DataName| {
+            let status =
+                || node.get::<DataStatus>(&format!("/skep/data?name={}", encode(name.as_str())));
+            !name.is_bind() && status().is_ok_and(|status| !status.exists)
         };
         let removed = names.extract_if(.., is_removed);
-        self.warnings.extend(removed.map(|name| format!("{host} no longer has volume {name}")));
+        self.warnings.extend(
+            removed.map(|name| {
+                Problem::new(format!("{host} no longer has volume {name}")).about(name)
+            }),
+        );
     }
 
     /// Returns the names that it has added.
     fn add_group(
         &mut self,
         group: &ProjectGroup,
-        folder: &str,
-        included: &[String],
+        folder: &DataName,
+        included: &[DataName],
         client: &Client,
-    ) -> Result<Vec<String>, CliError> {
+    ) -> Result<Vec<DataName>, CliError> {
         let mut names = group.data.clone();
         names.retain(|name| {
             self.left_out.iter().all(|it| it.name != *name)
@@ -251,20 +272,25 @@ impl Content {
                 && !(name == folder && group.read_only.contains(name))
         });
         for parent in
-            Vec::from_iter(names.extract_if(.., |name| name != folder && contains(name, folder)))
+            Vec::from_iter(names.extract_if(.., |name| name != folder && name.contains(folder)))
         {
             self.leave_out(&parent, CONTAINS_FOLDER);
         }
         if let Some(inner) =
-            self.left_out.iter().find(|it| names.iter().any(|outer| contains(outer, &it.name)))
+            self.left_out.iter().find(|it| names.iter().any(|outer| outer.contains(&it.name)))
         {
-            return Err(plain(format!(
-                "{} cannot be left out, because it is inside another mount",
-                inner.name
-            )));
+            return Err(plain(
+                Problem::new(format!(
+                    "{} cannot be left out, because it is inside another mount",
+                    inner.name
+                ))
+                .about(&inner.name),
+            ));
         }
         if !group.problem.is_empty() && !names.is_empty() {
-            return Err(plain(format!("{}. To save the rest, add --exclude", group.problem)));
+            return Err(plain(
+                group.details.of(&group.problem).suffixed(". To save the rest, add --exclude"),
+            ));
         }
         let client = client.on_node(&group.node_id);
         let mut names = without_nested(names, &client)?;
@@ -287,7 +313,7 @@ impl Content {
             {
                 self.leave_out(&name, "it is large and read-only; --include saves it");
             } else {
-                self.is_folder_data |= name == folder;
+                self.is_folder_data |= name == *folder;
                 export.bytes += bytes;
                 export.names.push(name);
             }
@@ -301,8 +327,8 @@ impl Content {
 
 /// Removes the binds that the archive of another one has. A bind that a symbolic link leads out of the
 /// other stays, and follows it, because a restore has to bring the link first.
-fn without_nested(names: Vec<String>, node: &Client) -> Result<Vec<String>, CliError> {
-    let is_below = |inner: &str, outer: &str| inner != outer && contains(outer, inner);
+fn without_nested(names: Vec<DataName>, node: &Client) -> Result<Vec<DataName>, CliError> {
+    let is_below = |inner: &DataName, outer: &DataName| inner != outer && outer.contains(inner);
     let (mut nested, mut kept): (Vec<_>, Vec<_>) =
         names.iter().cloned().partition(|name| names.iter().any(|outer| is_below(name, outer)));
     nested.sort();
@@ -310,7 +336,7 @@ fn without_nested(names: Vec<String>, node: &Client) -> Result<Vec<String>, CliE
         let real = real_name(node, &name)?;
         let mut is_saved = false;
         for outer in kept.iter().filter(|outer| is_below(&name, outer)) {
-            is_saved |= contains(&real_name(node, outer)?, &real);
+            is_saved |= real_name(node, outer)?.contains(&real);
         }
         if !is_saved {
             kept.push(name);
@@ -347,9 +373,10 @@ pub(super) fn saved_service(spec: &ServiceSpec) -> SavedService {
 }
 
 /// The paths in the containers at which these services write to a volume or bind source.
-pub(super) fn targets_of(specs: &[&ServiceSpec], name: &str) -> Vec<String> {
+pub(super) fn targets_of(specs: &[&ServiceSpec], name: &DataName) -> Vec<String> {
     let all = specs.iter().flat_map(|service| spec::mounts(service));
-    let writable = all.filter(|mount| !mount.read_only && mount.source.replace(SLOT, "1") == name);
+    let writable =
+        all.filter(|mount| !mount.read_only && *name == *mount.source.replace(SLOT, "1"));
     writable.map(|mount| mount.target.clone()).collect()
 }
 
@@ -361,9 +388,9 @@ fn file_mounts<'a>(project: &'a Project, kind: &'a str) -> impl Iterator<Item = 
 }
 
 /// The full names of the volumes that the file's services mount by name.
-pub(super) fn volume_names(project: &Project) -> impl Iterator<Item = &str> {
+pub(super) fn volume_names(project: &Project) -> impl Iterator<Item = DataName> {
     let keys = file_mounts(project, "volume").filter_map(|mount| mount.str_at("source"));
-    keys.filter_map(|key| project.root.get("volumes")?.get(key)?.str_at("name"))
+    keys.filter_map(|key| project.root.get("volumes")?.get(key)?.str_at("name")).map(DataName::new)
 }
 
 /// The sources of the binds, as the file names them.
@@ -378,13 +405,10 @@ pub(super) fn writable_bind_sources(project: &Project) -> impl Iterator<Item = &
 }
 
 /// A path as the file names it, or relative to the project's folder, if the path depends on either.
-pub(super) fn source_of(project: &Project, path: &str) -> String {
-    let written = bind_sources(project).find(|it| project.resolve(it) == Path::new(path));
-    let inside = || {
-        Path::new(path)
-            .strip_prefix(&project.directory)
-            .ok()
-            .map(|it| format!("./{}", it.display()))
-    };
+pub(super) fn source_of(project: &Project, name: &DataName) -> String {
+    let Some(path) = name.bind_path() else { return String::new() };
+    let written = bind_sources(project).find(|it| project.resolve(it) == path);
+    let inside =
+        || path.strip_prefix(&project.directory).ok().map(|it| format!("./{}", it.display()));
     written.map(str::to_owned).or_else(inside).unwrap_or_default()
 }

@@ -7,8 +7,10 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::project::Project;
 use skep_compose::stack::{Defaults, Stack};
 use skep_compose::translate::translate;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::service::ServiceSpec;
+use skep_model::problem::Problem;
 
 use super::previous::{is_mounted, label};
 use crate::deploy::deployed::Deployed;
@@ -22,13 +24,16 @@ pub(super) fn find(
     files: &ProjectFiles,
     last_deploy: &ProjectFiles,
     state: &ProjectState,
-) -> Vec<String> {
+) -> Vec<Problem> {
     let mut differences = edited_files(last_deploy, files);
     if !last_deploy.shell_variables.is_empty() {
-        differences.push(format!(
-            "the last deploy took the values of {} from its shell, which no backup saves",
-            last_deploy.shell_variables.join(", ")
-        ));
+        differences.push(
+            format!(
+                "the last deploy took the values of {} from its shell, which no backup saves",
+                last_deploy.shell_variables.join(", ")
+            )
+            .into(),
+        );
     }
     let Some((file, stack)) = load_without_shell(&project.name, options) else {
         differences.push("the saved files need variables of the shell, which no backup has".into());
@@ -40,24 +45,33 @@ pub(super) fn find(
     for saved in stack.services.iter().map(|service| &service.spec) {
         if let Some(deployed) = deployed.iter().find(|spec| spec.name == saved.name) {
             differences.extend(changed_mounts(deployed, saved));
-            differences.extend(changed_variables(deployed, saved));
+            differences.extend(changed_variables(deployed, saved).map(Problem::new));
         }
     }
     // The claims are all that is left of the mounts of a project that is down.
     if deployed.is_empty() {
         let data = state.groups.iter().flat_map(|group| &group.data);
         differences.extend(data.filter(|name| !is_mounted(name, project, &file)).map(|name| {
-            format!("the project has used {}, but the saved files do not mount it", label(name))
+            let text = format!(
+                "the project has used {}, but the saved files do not mount it",
+                label(name)
+            );
+            Problem::new(text).about(name)
         }));
     }
     differences
 }
 
-fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<String> {
+fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<Problem> {
     let edited = saved.files.iter().filter(|file| {
         deployed.files.iter().any(|old| old.path == file.path && old.data != file.data)
     });
-    edited.map(|file| format!("{} has an edit that was not deployed", file.path)).collect()
+    edited
+        .map(|file| {
+            Problem::new(format!("{} has an edit that was not deployed", file.path))
+                .about(&file.path)
+        })
+        .collect()
 }
 
 fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {
@@ -80,22 +94,24 @@ fn sources(spec: &ServiceSpec) -> BTreeMap<&str, &str> {
     named.map(|mount| (mount.target.as_str(), mount.source.as_str())).collect()
 }
 
-fn changed_mounts(deployed: &ServiceSpec, saved: &ServiceSpec) -> Vec<String> {
+fn changed_mounts(deployed: &ServiceSpec, saved: &ServiceSpec) -> Vec<Problem> {
     let saved_sources = sources(saved);
     let mut differences = Vec::new();
     for mount in mounts(deployed).iter().filter(|mount| !mount.source.is_empty()) {
-        let replacement = match saved_sources.get(mount.target.as_str()) {
+        let saved_source = saved_sources.get(mount.target.as_str());
+        let replacement = match saved_source {
             Some(source) if *source == mount.source => continue,
-            Some(source) => label(source),
+            Some(source) => label(&DataName::new(*source)),
             None if is_unnamed(mount, &deployed.name) => continue,
             None => "nothing".to_owned(),
         };
-        differences.push(format!(
+        let text = format!(
             "service {} was deployed with {} at {}, but the saved files mount {replacement} there",
             key_of(deployed),
-            label(&mount.source),
+            label(&DataName::new(&mount.source)),
             mount.target
-        ));
+        );
+        differences.push(Problem::new(text).about(&mount.source).about_all(saved_source));
     }
     differences
 }

@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skep_archive::{copy_backup, for_each_file};
+use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectState;
 use skep_model::engine::project_backup::{Archive, Manifest, SavedData};
 
@@ -55,8 +56,10 @@ impl EarlierFolder {
         content: &Content,
         state: &ProjectState,
     ) -> Vec<Self> {
-        let data = state.groups.iter().flat_map(|group| &group.data).map(PathBuf::from);
-        let mut ignored = Vec::from_iter(data.filter(|path| !folder.starts_with(path)));
+        let data =
+            state.groups.iter().flat_map(|group| &group.data).filter_map(DataName::bind_path);
+        let mut ignored =
+            Vec::from_iter(data.filter(|path| !folder.starts_with(path)).map(Path::to_owned));
         ignored.extend(content.skipped.iter().cloned());
         let inspect = |archive: &Archive, source: String| {
             let path = backup.path_of(archive);

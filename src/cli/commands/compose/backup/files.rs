@@ -19,7 +19,6 @@ use skep_compose::load::Need;
 use skep_compose::project::Project;
 use skep_compose::translate::clean;
 use skep_model::engine::project_backup::{Manifest, SavedData};
-use skep_model::volume::is_bind;
 
 use super::content::bind_sources;
 use super::failed;
@@ -83,11 +82,11 @@ impl Staged {
             linked: Vec::new(),
         };
         unpack(&backup.path_of(&manifest.files), &staged.root)?;
-        for SavedData { archive, source, is_linked_file, .. } in &manifest.data {
+        for saved @ SavedData { archive, source, is_linked_file, .. } in &manifest.data {
             if *is_linked_file {
                 staged.add_linked_file(&archive.name, &folder, &backup.path_of(archive))?;
             } else if source.is_empty()
-                && is_bind(&archive.name)
+                && saved.name().is_bind()
                 && archive.bytes <= OUTSIDE_FILE_BYTES_MAX
             {
                 staged.add_outside_file(&archive.name, &backup.path_of(archive))?;
@@ -329,8 +328,8 @@ impl Staged {
         let sources = file.iter().flat_map(|file| bind_sources(file).map(|it| file.resolve(it)));
         self.mounted = Vec::from_iter(sources.filter_map(|it| inside(&it, &self.root)));
         let mut whole = self.mounted.clone();
-        let separate = manifest.left_out.iter().map(|it| &it.name);
-        let separate = separate.chain(manifest.data.iter().map(|it| &it.archive.name));
+        let separate = manifest.left_out.iter().map(|it| it.name.as_str());
+        let separate = separate.chain(manifest.data.iter().map(|it| it.archive.name.as_str()));
         let separate = separate.filter_map(|it| inside(it.as_ref(), manifest.folder.as_ref()));
         for path in separate.chain(inside(backup, &self.target)) {
             whole.retain(|it| !path.starts_with(it));

@@ -11,9 +11,11 @@ use skep_compose::translate::clean;
 use skep_model::engine::project_backup::{
     Archive, MANIFEST, MANIFEST_BYTES_MAX, Manifest, directory_name, is_directory_name,
 };
+use skep_model::problem::Problem;
 
 use super::failed;
 use crate::error::{CliError, error_line, plain, report};
+use crate::message::own_name;
 use crate::output::atomic_file::{AtomicFile, require_mounted};
 use crate::output::progress_bar::ProgressBar;
 
@@ -77,7 +79,7 @@ impl BackupFolder {
         if matches!(lock.try_lock(), Err(fs::TryLockError::WouldBlock)) {
             return Err(plain(format!(
                 "another backup or restore uses {}: wait for it",
-                path.display()
+                own_name(path.display())
             )));
         }
         let mut bytes = Vec::new();
@@ -86,7 +88,10 @@ impl BackupFolder {
         let manifest =
             if_exists(read).map_err(failed(&file))?.map(|_| Manifest::decode(&bytes)).transpose();
         let manifest = manifest.map_err(|cause| {
-            plain(format!("cannot use {}, so nothing was changed: {cause}", file.display()))
+            plain(format!(
+                "cannot use {}, so nothing was changed: {cause}",
+                own_name(file.display())
+            ))
         })?;
         let directory = manifest.as_ref().map(|it| it.directory.clone()).unwrap_or_default();
         Ok((Self { path, lock, directory, is_new: false, count: 0 }, manifest))
@@ -148,11 +153,12 @@ impl BackupFolder {
         // A missing parent may be the mount point of a disk that fstab does not list.
         match DirBuilder::new().mode(0o700).create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            result => result
-                .map_err(|error| plain(format!("cannot create {}: {error}", path.display())))?,
+            result => result.map_err(|error| {
+                plain(format!("cannot create {}: {error}", own_name(path.display())))
+            })?,
         }
         let (folder, previous) = Self::lock(path)?;
-        let shown = folder.path.display();
+        let shown = own_name(folder.path.display());
         let is_other = |name: &String| {
             name != "lost+found" && !name.starts_with(".skep-") && !is_directory_name(name)
         };
@@ -169,7 +175,7 @@ impl BackupFolder {
 
     /// Begins a backup of about `bytes`, beside the previous one.
     pub(super) fn begin(&mut self, bytes: u64) -> Result<(), CliError> {
-        let shown = self.path.display().to_string();
+        let shown = own_name(self.path.display());
         self.remove_other_archives()?;
         let disk = rustix::fs::fstatvfs(&self.lock).map_err(|it| failed(&self.path)(it.into()))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
@@ -233,7 +239,9 @@ impl BackupFolder {
             .open(&path)
             .map_err(failed(&path))?;
         let mut output = BufWriter::with_capacity(BUFFER_BYTES, Summed(&file, <_>::default(), 0));
-        write(&mut output).map_err(|cause| plain(format!("cannot save {name}: {cause}")))?;
+        write(&mut output).map_err(|cause| {
+            plain(Problem::new(format!("cannot save {name}: {cause}")).about(name))
+        })?;
         let Summed(_, hasher, bytes) =
             output.into_inner().map_err(|it| failed(&path)(it.into_error()))?;
         file.sync_all().map_err(failed(&path))?;

@@ -44,7 +44,7 @@ mod unclaimed;
 use std::io;
 use std::path::Path;
 
-use skep_base::escape;
+use skep_model::problem::Problem;
 
 pub(super) use self::restore::run as restore;
 pub(super) use self::save::run as save;
@@ -52,15 +52,14 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 
 fn failed(path: &Path) -> impl Fn(io::Error) -> CliError {
-    |error| plain(format!("{}: {error}", path.display()))
+    |error| plain(Problem::new(format!("{}: {error}", path.display())).about(path.display()))
 }
 
-fn warn<'a>(
-    warnings: impl IntoIterator<Item = &'a String>,
+fn warn(
+    warnings: impl IntoIterator<Item = impl Into<Problem>>,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    let mut lines = warnings.into_iter().map(|warning| format!("WARNING: {warning}"));
-    lines.try_for_each(|line| ctx.print_error(&escape::single_line(&line)))
+    warnings.into_iter().try_for_each(|warning| ctx.warn(&warning.into().single_line()))
 }
 
 fn require_local(ctx: &Context) -> Result<(), CliError> {

@@ -7,7 +7,7 @@
 use skep_base::collections::BTreeSet;
 use skep_compose::node::Node;
 use skep_compose::project::Project;
-use skep_model::local_data::contains;
+use skep_model::data_name::DataName;
 
 use super::files::Staged;
 use super::targets::{Import, NodeView, Targets, redirected_source};
@@ -23,7 +23,7 @@ pub(super) struct Overrides {
     services: String,
     volumes: String,
     /// The mounts of which the backup has no archive.
-    pub empty: BTreeSet<String>,
+    pub empty: BTreeSet<DataName>,
 }
 
 impl Overrides {
@@ -53,16 +53,16 @@ impl Overrides {
                 let volume = file.root.get("volumes").and_then(|volumes| volumes.get(source));
                 let name = match volume.and_then(|volume| volume.str_at("name")) {
                     _ if is_bind => targets.bind_path(source),
-                    Some(name) => name.to_owned(),
+                    Some(name) => DataName::new(name),
                     None => continue,
                 };
-                if !redirects.iter().any(|redirect| contains(&redirect.from, &name)) {
+                if !redirects.iter().any(|redirect| redirect.from.contains(&name)) {
                     // Driver options name the same device or share under any project name.
                     let has_options = !is_bind
                         && volume.is_some_and(|volume| volume.get("driver_opts").is_some());
                     let is_shared = targets.owners.has_original
                         && mount.get("read_only").is_none()
-                        && !imports.iter().any(|import| contains(&import.name, &name))
+                        && !imports.iter().any(|import| import.name.contains(&name))
                         && (has_options || view.owner_of(&name).is_some());
                     if !is_shared {
                         continue;

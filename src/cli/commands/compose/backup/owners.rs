@@ -7,11 +7,11 @@ use std::path::Path;
 
 use skep_base::collections::BTreeSet;
 use skep_compose::project::{Project, resolve_path};
+use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectFolder;
-use skep_model::engine::project_backup::Manifest;
+use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::volume::ClusterVolume;
 use skep_model::host_path::may_hold_data;
-use skep_model::local_data::{contains, overlaps};
 
 use super::content::{volume_names, writable_bind_sources};
 use crate::client::project::ProjectClient;
@@ -22,7 +22,7 @@ use crate::error::CliError;
 
 /// A volume or a path of another project.
 pub(super) struct Foreign {
-    pub name: String,
+    pub name: DataName,
     /// Such as `project shop` or `service backup`.
     pub owner: String,
     /// Everything below the path has the same owner. Any other mount may belong to a tool that sees
@@ -32,8 +32,8 @@ pub(super) struct Foreign {
 
 impl Foreign {
     /// Whether writing `target` changes it. Both names are resolved on one node.
-    pub(super) fn is_changed_by(&self, target: &str) -> bool {
-        if self.is_exclusive { overlaps(&self.name, target) } else { contains(target, &self.name) }
+    pub(super) fn is_changed_by(&self, target: &DataName) -> bool {
+        if self.is_exclusive { self.name.overlaps(target) } else { target.contains(&self.name) }
     }
 }
 
@@ -52,7 +52,7 @@ impl Owners {
     pub(super) fn fetch(
         project: &str,
         manifest: &Manifest,
-        original_data: &[String],
+        original_data: &[DataName],
         cluster: &Cluster,
         client: &Client,
     ) -> Result<Self, CliError> {
@@ -77,7 +77,7 @@ impl Owners {
                 }
             }
             for folder in existing(folders, cluster, client) {
-                owners.add(&folder.path, format!("project {other}"), true);
+                owners.add(&DataName::new(folder.path), format!("project {other}"), true);
             }
         }
         for copy in copies(cluster) {
@@ -98,9 +98,9 @@ impl Owners {
         Ok(owners)
     }
 
-    fn add(&mut self, name: &str, owner: String, is_exclusive: bool) {
-        if !self.foreign.iter().any(|it| it.name == name && it.is_exclusive >= is_exclusive) {
-            self.foreign.push(Foreign { name: name.to_owned(), owner, is_exclusive });
+    fn add(&mut self, name: &DataName, owner: String, is_exclusive: bool) {
+        if !self.foreign.iter().any(|it| it.name == *name && it.is_exclusive >= is_exclusive) {
+            self.foreign.push(Foreign { name: name.clone(), owner, is_exclusive });
         }
     }
 
@@ -116,16 +116,18 @@ pub(super) fn original_data(
     manifest: &Manifest,
     file: Option<&Project>,
     directory: &Path,
-) -> Vec<String> {
-    let mut names = Vec::from_iter(manifest.data.iter().map(|data| data.archive.name.clone()));
+) -> Vec<DataName> {
+    let mut names = Vec::from_iter(manifest.data.iter().map(SavedData::name));
     names.extend(manifest.left_out.iter().map(|data| data.name.clone()));
     let Some(file) = file else { return names };
-    names.extend(volume_names(file).map(str::to_owned));
+    names.extend(volume_names(file));
     let (folder, home) = (Path::new(&manifest.folder), file.environment.get("HOME"));
     let paths = writable_bind_sources(file).map(|source| resolve_path(folder, home, source));
     // A source such as `${PWD}/data` has been resolved for the restore, and is not the original's.
     let paths = paths.filter(|path| !path.starts_with(directory));
-    names.extend(paths.map(|path| path.display().to_string()).filter(|path| may_hold_data(path)));
+    names.extend(
+        paths.map(|path| DataName::from_path(&path)).filter(|path| may_hold_data(path.as_str())),
+    );
     names
 }
 
@@ -152,13 +154,14 @@ fn existing(
     cluster: &Cluster,
     client: &Client,
 ) -> Vec<ProjectFolder> {
-    let paths = Vec::from_iter(folders.iter().map(|folder| folder.path.clone()));
+    let paths = Vec::from_iter(folders.iter().map(|folder| DataName::new(&folder.path)));
     let statuses = data::inspect(client, &cluster.nodes, &paths, false);
     folders.retain(|folder| {
         let mut nodes =
             cluster.nodes.iter().filter(|node| node.description.hostname == folder.node_name);
         nodes.any(|node| {
-            let status = statuses.get(&folder.path).and_then(|by_node| by_node.get(&node.id));
+            let status =
+                statuses.get(folder.path.as_str()).and_then(|by_node| by_node.get(&node.id));
             status.and_then(Option::as_ref).is_some_and(|status| status.has_content)
         })
     });

@@ -10,13 +10,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skep_base::collections::BTreeSet;
-use skep_base::escape;
 use skep_compose::project::Project;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectState;
-use skep_model::engine::project_backup::{Archive, Manifest};
+use skep_model::engine::project_backup::{Archive, Manifest, SavedData};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::local_data::parse_volume_name;
-use skep_model::volume::{argument, is_bind};
+use skep_model::problem::{Problem, argument};
 
 use super::archived::{ArchivedCopy, Comparison};
 use super::content::{Content, bind_sources, volume_names};
@@ -33,32 +33,41 @@ pub(super) struct Previous {
     data: Vec<SavedCopy>,
     /// The present path of the project's folder, and its archive. `None` if the folder is data, or if
     /// the new backup keeps that archive.
-    folder: Option<(String, ArchivedCopy)>,
+    folder: Option<(DataName, ArchivedCopy)>,
 }
 
 /// The previous backup's archive of a volume, a bind source, or a folder that is data itself.
 struct SavedCopy {
     /// The name that the data has now. A restore may have put the folder at another path.
-    name: String,
+    name: DataName,
     copy: ArchivedCopy,
     /// Where services wrote to it.
     targets: Vec<String>,
 }
 
 /// The read-only data that the backup in `target` has. It stays in the backup however large it gets.
-pub(super) fn saved_read_only(target: &Path, file: &Project, state: &ProjectState) -> Vec<String> {
+pub(super) fn saved_read_only(
+    target: &Path,
+    file: &Project,
+    state: &ProjectState,
+) -> Vec<DataName> {
     let Some((folder, manifest)) = BackupFolder::peek(target) else { return Vec::new() };
     let names = Vec::from_iter(state.groups.iter().flat_map(|group| &group.read_only));
-    let previous =
-        Previous::new(manifest, &folder, file, &|name| names.iter().any(|it| *it == name));
-    let is_saved = |name: &&String| previous.find(name).is_some_and(|copy| copy.has_files());
+    let previous = Previous::new(manifest, &folder, file, &|name| names.contains(&name));
+    let is_saved = |name: &&DataName| previous.find(name).is_some_and(|copy| copy.has_files());
     names.into_iter().filter(is_saved).cloned().collect()
 }
 
 /// Says that the data may be half migrated. `specs` includes the services of a project that is down.
-pub(super) fn unfinished_update(specs: &[&ServiceSpec]) -> Option<String> {
+pub(super) fn unfinished_update(specs: &[&ServiceSpec]) -> Option<Problem> {
     let spec = specs.iter().find(|spec| spec.update_labels().is_unfinished())?;
-    Some(format!("the update of {} is unfinished, so its data may be half migrated", spec.name))
+    let name = &spec.name;
+    Some(
+        Problem::new(format!(
+            "the update of {name} is unfinished, so its data may be half migrated"
+        ))
+        .about(name),
+    )
 }
 
 impl Previous {
@@ -68,19 +77,19 @@ impl Previous {
         manifest: Manifest,
         folder: &BackupFolder,
         file: &Project,
-        is_known: &dyn Fn(&str) -> bool,
+        is_known: &dyn Fn(&DataName) -> bool,
     ) -> Self {
         let mut data = Vec::new();
         let files = ArchivedCopy::whole(folder.path_of(&manifest.files), !manifest.is_folder_data);
-        let mut project_folder = Some((file.directory.display().to_string(), files));
+        let mut project_folder = Some((DataName::from_path(&file.directory), files));
         if let Some((name, copy)) = project_folder.take_if(|_| manifest.is_folder_data) {
             data.push(SavedCopy { name, copy, targets: Vec::new() });
         }
         for saved in manifest.data.iter().filter(|saved| !saved.is_earlier_folder) {
-            let name = if saved.source.is_empty() || is_known(&saved.archive.name) {
-                saved.archive.name.clone()
+            let name = if saved.source.is_empty() || is_known(&saved.name()) {
+                saved.name()
             } else {
-                file.resolve(&saved.source).display().to_string()
+                DataName::from_path(&file.resolve(&saved.source))
             };
             let copy = ArchivedCopy::whole(folder.path_of(&saved.archive), false);
             data.push(SavedCopy { name, copy, targets: saved.targets.clone() });
@@ -93,14 +102,14 @@ impl Previous {
         self.folder = None;
     }
 
-    fn find(&self, name: &str) -> Option<ArchivedCopy> {
-        let data = self.data.iter().map(|saved| (saved.name.as_str(), &saved.copy));
-        let folder = self.folder.iter().map(|(name, copy)| (name.as_str(), copy));
+    fn find(&self, name: &DataName) -> Option<ArchivedCopy> {
+        let data = self.data.iter().map(|saved| (&saved.name, &saved.copy));
+        let folder = self.folder.iter().map(|(name, copy)| (name, copy));
         ArchivedCopy::find(name, data.chain(folder))
     }
 
     /// The excluded paths of which the archive of the folder has files.
-    fn excluded_from_folder<'a>(&self, content: &'a Content) -> impl Iterator<Item = &'a String> {
+    fn excluded_from_folder<'a>(&self, content: &'a Content) -> impl Iterator<Item = &'a DataName> {
         let had_files = |copy: ArchivedCopy| copy.is_in_folder() && copy.has_files();
         content.excluded.iter().filter(move |name| self.find(name).is_some_and(had_files))
     }
@@ -112,24 +121,24 @@ impl Previous {
         project: &Deployed,
         file: &Project,
         content: &Content,
-    ) -> Vec<String> {
+    ) -> Vec<Problem> {
         let mut problems = Vec::new();
         for name in self.data.iter().map(|it| &it.name).chain(self.excluded_from_folder(content)) {
             if content.is_excluded(name) {
-                problems.push(format!("it has {}, which is excluded now", label(name)));
+                problems.push(had(name, "which is excluded now"));
             } else if !content.accounts_for(name)
                 && !is_in_folder(name, file)
                 && is_mounted(name, project, file)
             {
-                problems.push(format!("it has {}, which the project has lost", label(name)));
+                problems.push(had(name, "which the project has lost"));
             }
         }
         problems
     }
 
     /// Names the data of the previous backup that the new one does not have.
-    pub(super) fn dropped_data(&self, file: &Project, content: &Content) -> Vec<String> {
-        let is_dropped = |name: &&String| {
+    pub(super) fn dropped_data(&self, file: &Project, content: &Content) -> Vec<Problem> {
+        let is_dropped = |name: &&DataName| {
             !content.saves(name) && (content.is_excluded(name) || !is_in_folder(name, file))
         };
         let dropped = self.data.iter().map(|saved| &saved.name).filter(is_dropped);
@@ -137,14 +146,20 @@ impl Previous {
         dropped
             .chain(self.excluded_from_folder(content))
             .chain(&removed)
-            .map(|name| format!("the backup drops {}, which the previous one had", label(name)))
+            .map(|name| {
+                Problem::new(format!(
+                    "the backup drops {}, which the previous one had",
+                    label(name)
+                ))
+                .about(name)
+            })
             .collect()
     }
 
     /// The read-only binds that had files in the archive of the folder, and are gone from it.
-    fn removed_configuration(&self, file: &Project, content: &Content) -> Vec<String> {
+    fn removed_configuration(&self, file: &Project, content: &Content) -> Vec<DataName> {
         let paths = self.manifest.configuration.iter().map(|inner| file.directory.join(inner));
-        let names = paths.map(|path| path.display().to_string());
+        let names = paths.map(|path| DataName::from_path(&path));
         names
             .filter(|name| !content.accounts_for(name) && !is_in_folder(name, file))
             .filter(|name| self.find(name).is_some_and(|copy| copy.has_files()))
@@ -154,7 +169,7 @@ impl Previous {
     /// Gives the data of a project that is down the targets that its last backup has recorded.
     pub(super) fn keep_targets(&self, new: &mut Manifest) {
         for data in new.data.iter_mut().filter(|data| data.targets.is_empty()) {
-            if let Some(saved) = self.data.iter().find(|saved| saved.name == data.archive.name) {
+            if let Some(saved) = self.data.iter().find(|saved| saved.name == data.name()) {
                 data.targets.clone_from(&saved.targets);
             }
         }
@@ -168,8 +183,8 @@ impl Previous {
         folder: &BackupFolder,
         content: &Content,
         state: &ProjectState,
-        read_files: &[String],
-    ) -> Vec<String> {
+        read_files: &[DataName],
+    ) -> Vec<Problem> {
         let is_redeployed = !self.manifest.cluster_id.is_empty()
             && self.manifest.cluster_id != new.cluster_id
             && !state.is_restored;
@@ -182,62 +197,67 @@ impl Previous {
         };
         let whole = |archive: &Archive| ArchivedCopy::whole(folder.path_of(archive), false);
         let files = ArchivedCopy::whole(folder.path_of(&new.files), !new.is_folder_data);
-        let data = new.data.iter().map(|data| (data.archive.name.as_str(), whole(&data.archive)));
-        let archives = Vec::from_iter(data.chain([(new.folder.as_str(), files)]));
+        let data = new.data.iter().map(|data| (data.name(), whole(&data.archive)));
+        let archives = Vec::from_iter(data.chain([(DataName::new(&new.folder), files)]));
 
         let claimed = state.groups.iter().flat_map(|group| &group.data);
         let mut names = BTreeSet::from_iter(claimed.chain(read_files));
         names.extend(self.data.iter().map(|saved| &saved.name).filter(|name| content.saves(name)));
         let mut problems = Vec::new();
         for name in names.into_iter().filter(|name| !content.leaves_out(name)) {
-            let current = ArchivedCopy::find(name, archives.iter().map(|(it, copy)| (*it, copy)));
+            let current = ArchivedCopy::find(name, archives.iter().map(|(it, copy)| (it, copy)));
             let Some((old, current)) = self.find(name).zip(current) else { continue };
-            let is_plain_folder = *name == new.folder && current.is_in_folder();
+            let is_plain_folder = *name == *new.folder && current.is_in_folder();
             if !is_plain_folder && let Some(change) = loss(&old, &current) {
-                let is_missing = current.is_in_folder() && !Path::new(name).exists();
+                let is_missing =
+                    current.is_in_folder() && !name.bind_path().is_some_and(Path::exists);
                 let change = if is_missing { "is missing now" } else { &change };
                 let command = old.extract_command().filter(|_| current.is_in_folder());
-                let remedy = command.map(|it| format!(" ('{it}' brings back only that)"));
-                let remedy = remedy.unwrap_or_default();
-                problems.push(format!("it has {}, which {change}{remedy}", label(name)));
+                let problem = had(name, &format!("which {change}"));
+                problems.push(match command {
+                    Some(command) => problem
+                        .separated_by(" ")
+                        .mention("(", command)
+                        .advise(" brings back only that)"),
+                    None => problem,
+                });
             }
         }
         for saved in self.data.iter().filter(|saved| !content.saves(&saved.name)) {
             let successors = self.successors(saved, new);
             if let Some(first) = successors.first()
-                && successors.iter().all(|archive| loss(&saved.copy, &whole(archive)).is_some())
+                && successors.iter().all(|data| loss(&saved.copy, &whole(&data.archive)).is_some())
             {
-                problems.push(format!(
-                    "it has {}, in whose place {} has started without that data. If that name is a \
-                     mistake, correct the file and deploy it again: the old data may still exist, \
-                     with changes that a restore would delete",
-                    label(&saved.name),
-                    label(&first.name)
-                ));
+                let change = format!(
+                    "in whose place {} has started without that data. If that name is a mistake, \
+                     correct the file and deploy it again: the old data may still exist, with \
+                     changes that a restore would delete",
+                    label(&first.name())
+                );
+                problems.push(had(&saved.name, &change).about(first.name()));
             }
         }
         problems
     }
 
     /// The archives of the data that has taken a mount point of `dropped` since the previous backup.
-    fn successors<'a>(&self, dropped: &SavedCopy, new: &'a Manifest) -> Vec<&'a Archive> {
-        let had_target = |name: &String, target: &String| {
+    fn successors<'a>(&self, dropped: &SavedCopy, new: &'a Manifest) -> Vec<&'a SavedData> {
+        let had_target = |name: &DataName, target: &String| {
             self.data.iter().any(|saved| saved.name == *name && saved.targets.contains(target))
         };
         let successors = new.data.iter().filter(|data| {
             let mut targets = data.targets.iter();
-            targets.any(|target| {
-                dropped.targets.contains(target) && !had_target(&data.archive.name, target)
-            })
+            targets
+                .any(|target| dropped.targets.contains(target) && !had_target(&data.name(), target))
         });
-        successors.map(|data| &data.archive).collect()
+        successors.collect()
     }
 
     /// Fails if there are `problems` and no `--replace`, and lists the ways forward. `options` are
     /// those of the deploy.
     pub(super) fn refuse(
         &self,
-        problems: &[String],
+        problems: Vec<Problem>,
         args: &Args,
         target: &Path,
         options: &[String],
@@ -252,13 +272,10 @@ impl Previous {
         let name = if is_named(options) { format!("-p {project} ") } else { String::new() };
         let up_name = if is_named(&self.manifest.options) { "" } else { &name };
         let folder = argument(&target.to_string_lossy());
-        let cause = format!(
-            "the backup of {created} in {} was kept: {}.",
-            target.display(),
-            problems.join("; ")
-        );
+        let kept = format!("the backup of {created} in {} was kept: ", target.display());
+        let cause =
+            Problem::join(problems, "; ").prefixed(kept).about(target.display()).single_line();
         let lines = [
-            escape::single_line(&cause).into_owned(),
             "To save the current data too, use another folder:".to_owned(),
             command_line(&format!("{backup}{}", argument(&other_folder(target).to_string_lossy()))),
             "To return to that backup, and lose all later changes, run in the project's folder:"
@@ -269,33 +286,38 @@ impl Previous {
             "If the current data is right, replace that backup for good:".to_owned(),
             command_line(&format!("{backup}--replace {folder}")),
         ];
-        Err(plain(lines.join("\n")))
+        Err(plain(cause.suffixed(&format!(".\n{}", lines.join("\n")))))
     }
 }
 
+/// Says that the previous backup has this data, and the `change` since then.
+fn had(name: &DataName, change: &str) -> Problem {
+    Problem::new(format!("it has {}, {change}", label(name))).about(name)
+}
+
 /// The archive of the folder has the binds in it that no service claims.
-fn is_in_folder(name: &str, file: &Project) -> bool {
-    let path = Path::new(name);
+fn is_in_folder(name: &DataName, file: &Project) -> bool {
+    let Some(path) = name.bind_path() else { return false };
     path.starts_with(&file.directory)
         && path.read_dir().map_or(path.is_file(), |mut entries| entries.next().is_some())
 }
 
 /// Without quotes, so that the message gets the names in the user's file.
-pub(super) fn label(name: &str) -> String {
-    if is_bind(name) { name.to_owned() } else { format!("volume {name}") }
+pub(super) fn label(name: &DataName) -> String {
+    if name.is_bind() { name.to_string() } else { format!("volume {name}") }
 }
 
 /// Whether a service of the file would use this data. Otherwise the user has dropped it.
-pub(super) fn is_mounted(name: &str, project: &Deployed, file: &Project) -> bool {
-    if is_bind(name) {
-        return bind_sources(file).any(|source| file.resolve(source) == Path::new(name));
+pub(super) fn is_mounted(name: &DataName, project: &Deployed, file: &Project) -> bool {
+    if let Some(path) = name.bind_path() {
+        return bind_sources(file).any(|source| file.resolve(source) == path);
     }
     // A deployed service has all the unnamed volumes that its image and its replicas need.
     let is_unnamed = file.root.entries_at("services").any(|(key, _)| {
-        parse_volume_name(name, &format!("{}_{key}", project.name)).is_some()
+        parse_volume_name(name.as_str(), &format!("{}_{key}", project.name)).is_some()
             && project.services.iter().all(|service| key_of(&service.spec) != key)
     });
-    is_unnamed || volume_names(file).any(|other| other == name)
+    is_unnamed || volume_names(file).any(|other| other == *name)
 }
 
 /// The flags with which a printed command saves the same data as this one.

@@ -7,11 +7,11 @@ use skep_archive::Privileged;
 use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_compose::project::Project;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::volume::ClusterVolume;
-use skep_model::local_data::overlaps;
-use skep_model::volume::{argument, is_bind};
+use skep_model::problem::{Details, Problem, argument};
 
 use super::files::Staged;
 use super::folder::BackupFolder;
@@ -101,7 +101,11 @@ pub(in crate::commands::compose) fn run(
     let progress = &mut ctx.for_progress();
     let written = write(&targets, &plan, staged, &backup, progress);
     written.and_then(|()| images.load(&backup, progress)).map_err(|error| {
-        plain(format!("{error}\nThe restore is incomplete. Fix the cause, and run it again."))
+        plain(
+            error
+                .problem()
+                .suffixed("\nThe restore is incomplete. Fix the cause, and run it again."),
+        )
     })?;
     project.change(&ProjectChange {
         restoring: Some(String::new()),
@@ -136,12 +140,12 @@ fn confirm(
 
 /// Says what the backup lacks, and how the restored project differs from the one that was saved.
 fn explain_backup(manifest: &Manifest, ctx: &mut Context) -> Result<(), CliError> {
-    explain_left_out(&mut manifest.left_out.iter(), "backup", ctx)?;
+    explain_left_out(&mut manifest.left_out.iter(), &Details::default(), "backup", ctx)?;
     for SavedData { source, .. } in manifest.data.iter().filter(|data| data.is_earlier_folder) {
         let line = format!("{source} has files that the project's last folder lacked.");
         ctx.print_error(&escape::single_line(&line))?;
     }
-    warn(&manifest.differences, ctx)?;
+    warn(manifest.differences.clone(), ctx)?;
     if !manifest.differences.is_empty() {
         ctx.print_error(
             "Before you start the project, correct its files or set its variables. Otherwise a \
@@ -159,21 +163,29 @@ fn name_of(file: &Project) -> Option<&str> {
 fn check_name(targets: &Targets<'_>, backup: &BackupFolder) -> Result<(), CliError> {
     let Targets { project, owners, directory, cluster, .. } = targets;
     if let Some(folder) = owners.own_folders.last().filter(|_| !owners.is_own_folder(directory)) {
-        return Err(plain(format!(
-            "project {project} has its folder at {} on {}, so nothing was changed. To replace that \
-             project, restore in its folder, or rename the folder first. To restore a copy here, run \
-             'skep compose -p {}-copy restore {}'",
-            escape::single_line(&folder.path),
-            folder.node_name,
+        let (path, node) = (escape::single_line(&folder.path), &folder.node_name);
+        let cause =
+            format!("project {project} has its folder at {path} on {node}, so nothing was changed");
+        let copy = format!(
+            "skep compose -p {}-copy restore {}",
             argument(project),
             argument(&backup.path.to_string_lossy())
-        )));
+        );
+        return Err(plain(
+            Problem::new(cause)
+                .separated_by(". ")
+                .advise(
+                    "To replace that project, restore in its folder, or rename the folder first.",
+                )
+                .mention(" To restore a copy here, run", copy),
+        ));
     }
     if cluster.services.iter().any(|service| stack_of(&service.spec.labels) == Some(project)) {
-        return Err(plain(format!(
-            "project {project} is deployed: run 'skep compose -p {project} down' first, or restore \
-             a copy in another directory"
-        )));
+        return Err(plain(
+            Problem::new(format!("project {project} is deployed"))
+                .mention("run", format!("skep compose -p {project} down"))
+                .advise(" first, or restore a copy in another directory"),
+        ));
     }
     Ok(())
 }
@@ -258,7 +270,7 @@ fn check_folder(
         return Ok(());
     }
     for path in staged.changed_paths() {
-        if let Some(owner) = view.owner_of_entry(&path.to_string_lossy()) {
+        if let Some(owner) = view.owner_of_entry(&DataName::from_path(&path)) {
             return Err(plain(format!(
                 "{} belongs to {owner}, so nothing was changed: restore into a new directory",
                 escape::single_line(&path.to_string_lossy())
@@ -273,11 +285,11 @@ fn check_unused(imports: &[Import<'_>], targets: &Targets<'_>) -> Result<(), Cli
     let is_active = |user: &&String| cluster.service(user).is_some_and(|it| !it.spec.stopped);
     for Import { name, real_name, node, .. } in imports {
         let used = copies(cluster).filter(|copy| {
-            copy.node_id == node.id && [name, real_name].iter().any(|it| overlaps(&copy.name, it))
+            copy.node_id == node.id && [name, real_name].iter().any(|it| copy.name.overlaps(it))
         });
         for ClusterVolume { name: mount, services, .. } in used {
             let Some(user) = services.iter().find(is_active) else { continue };
-            let other_way = if directory.starts_with(mount) {
+            let other_way = if mount.bind_path().is_some_and(|path| directory.starts_with(path)) {
                 format!(", or restore into a directory outside {mount}")
             } else {
                 String::new()
@@ -296,11 +308,12 @@ fn changed_configuration<'a>(
     staged: &Staged,
     imports: &[Import<'_>],
 ) -> Vec<&'a ClusterVolume> {
-    let digest =
-        |node: &Client, path: &str| Some(BindCopy::fetch(node, path).ok()?.status.version?.digest);
+    let digest = |node: &Client, path: &DataName| {
+        Some(BindCopy::fetch(node, path).ok()?.status.version?.digest)
+    };
     let differs = |copy: &ClusterVolume| {
-        let unpacked = staged.mounted_source(Path::new(&copy.name))?;
-        let restored = digest(targets.client, &unpacked.to_string_lossy())?;
+        let unpacked = staged.mounted_source(copy.name.bind_path()?)?;
+        let restored = digest(targets.client, &DataName::from_path(&unpacked))?;
         Some(restored != digest(&targets.client.on_node(&copy.node_id), &copy.name)?)
     };
     let is_configuration = |copy: &ClusterVolume| {
@@ -308,7 +321,7 @@ fn changed_configuration<'a>(
             && !copy.written
             && copy.node_id != targets.local.id
             && targets.owners.own.iter().any(|own| own.name == copy.name)
-            && !imports.iter().any(|import| overlaps(&import.name, &copy.name))
+            && !imports.iter().any(|import| import.name.overlaps(&copy.name))
     };
     let binds = targets.cluster.binds.iter();
     binds.filter(|copy| is_configuration(copy) && differs(copy) == Some(true)).collect()
@@ -325,7 +338,7 @@ fn check_targets(imports: &[Import<'_>], client: &Client) -> Result<Vec<String>,
         );
         let statuses = data::check_space(&client.on_node(id), host, &needs)?;
         for (Import { real_name: name, is_outside, .. }, status) in own.into_iter().zip(statuses) {
-            lines.extend(match (status.has_content, is_bind(name)) {
+            lines.extend(match (status.has_content, name.is_bind()) {
                 (true, true) if *is_outside => {
                     Some(format!("{name} on {host} {SET_ASIDE}, outside this directory."))
                 }
@@ -376,7 +389,7 @@ fn write(
         import(archive, backup, targets.cluster, ctx)?;
     }
     if targets.manifest.is_folder_data {
-        choose_copy(&targets.directory.to_string_lossy(), "self", targets.cluster, ctx)?;
+        choose_copy(&DataName::from_path(targets.directory), "self", targets.cluster, ctx)?;
     }
     plan.configuration.iter().try_for_each(|copy| send_configuration(copy, ctx))
 }
@@ -394,18 +407,18 @@ fn import(
         let text = format!("{name} on {host} now leads to {actual}, so it was not written");
         return Err(plain(escape::single_line(&text).into_owned()));
     }
-    ctx.print_line(&format!("Restoring {} on {host}", escape::single_line(name)))?;
+    ctx.print_line(&format!("Restoring {} on {host}", escape::single_line(name.as_str())))?;
     let path = backup.path_of(&saved.archive);
     let mut reader = ProgressBar::new("Restoring", Some(saved.archive.bytes))
         .reader(File::open(&path).map_err(failed(&path))?);
     let payload = Payload::Tar { reader: &mut reader, source_name: &saved.archive.file };
     client.stream(
         "PUT",
-        &format!("/skep/volumes/{}/archive?replace=true", encode(name)),
+        &format!("/skep/volumes/{}/archive?replace=true", encode(name.as_str())),
         payload,
     )?;
     drop(reader);
-    if !is_bind(name) && !volume_archive::wait_until_listed(&ctx.client, &node.id, name) {
+    if !name.is_bind() && !volume_archive::wait_until_listed(&ctx.client, &node.id, name) {
         return Err(plain(format!("the leader has not learnt of volume {name}")));
     }
     choose_copy(name, &node.id, cluster, ctx)
@@ -414,18 +427,24 @@ fn import(
 /// Replaces another node's copy of configuration with the restored one.
 fn send_configuration(copy: &ClusterVolume, ctx: &mut Context) -> Result<(), CliError> {
     let ClusterVolume { name, node_id, node_name, .. } = copy;
-    ctx.print_line(&format!("Restoring {} on {node_name}", escape::single_line(name)))?;
+    ctx.print_line(&format!("Restoring {} on {node_name}", escape::single_line(name.as_str())))?;
     let restored = BindCopy::fetch(&ctx.client, name)?;
     restored.send(&BindCopy::fetch(&ctx.client.on_node(node_id), name)?, None)?;
     restored.record_baseline()
 }
 
 /// Gives up the other nodes' copies, which may have newer generations.
-fn choose_copy(name: &str, node: &str, cluster: &Cluster, ctx: &Context) -> Result<(), CliError> {
+fn choose_copy(
+    name: &DataName,
+    node: &str,
+    cluster: &Cluster,
+    ctx: &Context,
+) -> Result<(), CliError> {
     let node = resolve_node(&ctx.client, node)?;
-    let mut others = copies(cluster).filter(|it| it.name == name && it.node_id != node);
-    if others.any(|it| it.claimed || (!is_bind(name) && !it.released)) {
-        ctx.client.post_empty(&format!("/skep/volumes/{}/release?to={node}", encode(name)))?;
+    let mut others = copies(cluster).filter(|it| it.name == *name && it.node_id != node);
+    if others.any(|it| it.claimed || (!name.is_bind() && !it.released)) {
+        ctx.client
+            .post_empty(&format!("/skep/volumes/{}/release?to={node}", encode(name.as_str())))?;
     }
     Ok(())
 }

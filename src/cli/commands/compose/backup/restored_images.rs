@@ -11,7 +11,7 @@ use skep_model::engine::image::ImageInspect;
 use skep_model::engine::project_backup::SavedService;
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::{Reference, has_tag, strip_digest};
-use skep_model::volume::argument;
+use skep_model::problem::{Problem, argument};
 
 use super::folder::BackupFolder;
 use super::images::{Holder, holders, look_up};
@@ -123,12 +123,14 @@ impl<'a> RestoredImages<'a> {
         if problems.is_empty() {
             return Ok(());
         }
-        Err(plain(format!(
-            "the files and data of project {} are restored, but it cannot start yet.\n{}\nThen start \
-             the project with '{command} up -d'.",
-            self.targets.project,
-            problems.join("\n")
-        )))
+        let cause = format!(
+            "the files and data of project {} are restored, but it cannot start yet.\n",
+            self.targets.project
+        );
+        let problem = Problem::join(problems, "\n").prefixed(cause).next_remedy("\n");
+        Err(plain(
+            problem.mention("Then start the project with", format!("{command} up -d")).advise("."),
+        ))
     }
 
     /// For an image that no node has. Returns `None` if its registry has it.
@@ -137,29 +139,29 @@ impl<'a> RestoredImages<'a> {
         image: &str,
         command: &str,
         ctx: &mut Context,
-    ) -> Result<Option<String>, CliError> {
+    ) -> Result<Option<Problem>, CliError> {
         let users = Vec::from_iter(self.services.iter().filter(|service| service.image == image));
         let keys = Vec::from_iter(users.iter().map(|service| argument(&service.key))).join(" ");
-        let create = |flag: &str| format!("'{command} up --no-start --no-deps {flag} {keys}'");
+        let create = |flag: &str| format!("{command} up --no-start --no-deps {flag} {keys}");
         let missing =
             format!("Neither the backup nor a node has the image {image} for this cluster");
         if users.iter().any(|it| it.file_image == default_image(self.targets.project, &it.key)) {
-            return Ok(Some(format!("{missing}. To build it again, run {}.", create("--build"))));
+            let problem = Problem::new(missing).separated_by(". ");
+            return Ok(Some(problem.run("To build it again, run", create("--build")).advise(".")));
         }
         let Err(error) = look_up(image, ctx)? else { return Ok(None) };
         let tag = strip_digest(image);
         if error.is_not_found() && has_tag(tag) && look_up(tag, ctx)?.is_ok() {
-            return Ok(Some(format!(
-                "{missing}, and its registry has dropped it. To use the current {tag}, which may \
-                 be a newer version, run {}.",
-                create("--pull always")
-            )));
+            let problem = Problem::new(format!("{missing}, and its registry has dropped it"));
+            let words = format!("To use the current {tag}, which may be a newer version, run");
+            return Ok(Some(
+                problem.separated_by(". ").run(words, create("--pull always")).advise("."),
+            ));
         }
         Ok(Some(format!(
             "{missing}, and its registry does not provide it ({}). Repair the registry, or name \
              another image for {keys} in the Compose file.",
-            escape::single_line(&error.to_string())
-        )))
+            escape::single_line(&error.to_string()) ).into()))
     }
 }
 

@@ -8,10 +8,12 @@ use skep_archive::{ArchiveError, Backup, copy_backup};
 use skep_base::escape;
 use skep_base::units::human_size_3;
 use skep_compose::project::Project;
+use skep_model::data_name::DataName;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::swarm::Swarm;
+use skep_model::problem::Problem;
 
 use super::content::{Content, bind_sources, saved_service, source_of, targets_of};
 use super::earlier::{self, EarlierFolder};
@@ -62,8 +64,10 @@ struct Plan {
     /// The services of the file that are not deployed. The spec of a removed one has no mounts.
     undeployed: Vec<ServiceSpec>,
     content: Content,
-    read_files: Vec<String>,
+    read_files: Vec<DataName>,
     /// The manifest without its archives.
+    /// How the saved files differ from what was deployed.
+    differences: Vec<Problem>,
     manifest: Manifest,
 }
 
@@ -89,7 +93,7 @@ pub(in crate::commands::compose) fn run(
         )
     });
     let mut earlier = earlier.unwrap_or_default();
-    let is_known = &|name: &str| content.accounts_for(name);
+    let is_known = &|name: &DataName| content.accounts_for(name);
     let mut previous = previous.map(|it| Previous::new(it, &folder, whole_file, is_known));
     if earlier.iter().any(|earlier| earlier.is_last) {
         previous.iter_mut().for_each(Previous::ignore_folder);
@@ -98,22 +102,20 @@ pub(in crate::commands::compose) fn run(
     let mut dropped = Vec::new();
     if let Some(previous) = &previous {
         let mut problems = previous.missing_data(project, whole_file, content);
-        problems.extend(update.iter().map(|problem| {
-            format!("{problem} ('skep compose -p {name} update' lists the choices)")
-        }));
-        previous.refuse(&problems, args, &target, options)?;
+        problems.extend(update.clone().map(|problem| with_update_choices(problem, name)));
+        previous.refuse(problems, args, &target, options)?;
         dropped = previous.dropped_data(whole_file, content);
     }
     if args.replace {
-        dropped.extend(earlier.drain(..).map(|earlier| earlier.dropped_warning()));
+        dropped.extend(earlier.drain(..).map(|earlier| earlier.dropped_warning().into()));
     }
     let images = Images::select(&plan.manifest.services, args.with_images, ctx)?;
     let earlier_bytes: u64 = earlier.iter().map(|earlier| earlier.bytes).sum();
     folder.begin(content.bytes + images.bytes + earlier_bytes)?;
-    warn(content.warnings.iter().chain(&update), ctx)?;
-    warn(&plan.manifest.differences, ctx)?;
-    warn(&Vec::from_iter(earlier.iter().map(EarlierFolder::kept_warning)), ctx)?;
-    explain_left_out(&mut content.left_out.iter(), "backup", ctx)?;
+    warn(content.warnings.iter().chain(&update).cloned(), ctx)?;
+    warn(plan.differences.clone(), ctx)?;
+    warn(earlier.iter().map(EarlierFolder::kept_warning), ctx)?;
+    explain_left_out(&mut content.left_out.iter(), &content.details, "backup", ctx)?;
     let mut manifest = plan.manifest.clone();
     let progress = &mut ctx.for_progress();
     let saved = signals::deferred(|is_interrupted| {
@@ -133,15 +135,20 @@ pub(in crate::commands::compose) fn run(
     let checked = previous.as_ref().map_or(Ok(()), |previous| {
         previous.keep_targets(&mut manifest);
         let problems = previous.replaced_data(&manifest, &folder, content, state, &plan.read_files);
-        previous.refuse(&problems, args, &target, options)
+        previous.refuse(problems, args, &target, options)
     });
     let size = human_size_3(manifest.archives().map(|it| it.bytes).sum());
     if let Err(error) = checked.and_then(|()| folder.commit(manifest)) {
         return stop::warn_if_failed(&started, ctx).and(Err(error));
     }
-    warn(&dropped, ctx)?;
+    warn(dropped, ctx)?;
     ctx.print_line(&format!("Saved project {name} in {} ({size})", target.display()))?;
     started
+}
+
+fn with_update_choices(problem: Problem, project: &str) -> Problem {
+    let command = format!("skep compose -p {project} update");
+    problem.separated_by(" ").mention("(", command).advise(" lists the choices)")
 }
 
 impl Plan {
@@ -174,13 +181,15 @@ impl Plan {
         let removed = cluster::removed_services(&ctx.client, name)?;
         specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
         if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
-            return Err(plain(format!(
-                "project {name} has not been deployed from a folder: run 'skep compose up -d' first"
-            )));
+            return Err(plain(
+                Problem::new(format!("project {name} has not been deployed from a folder"))
+                    .mention("run", "skep compose up -d")
+                    .advise(" first"),
+            ));
         }
         project_files::check_folder(name, &stored, &state, "", ctx)?;
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
-            return Err(plain(format!("no backup was written, because of {problem}")));
+            return Err(plain(problem.prefixed("no backup was written, because of ")));
         }
         let last_deploy = project_files::fetch(name, &ctx.client)?.unwrap_or_default();
         let differences = differences::find(&project, files, &stored, &last_deploy, &state);
@@ -199,20 +208,30 @@ impl Plan {
             options: stored.options,
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
-            differences,
+            differences: differences.iter().map(Problem::to_string).collect(),
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
         let undeployed = undeployed
             .filter(|spec| project.services.iter().all(|service| service.spec.name != spec.name))
             .collect();
-        Ok(Self { project, whole_file, state, specs, undeployed, content, read_files, manifest })
+        Ok(Self {
+            project,
+            whole_file,
+            state,
+            specs,
+            undeployed,
+            content,
+            read_files,
+            differences,
+            manifest,
+        })
     }
 }
 
 /// The present paths of the files that the last deploy has read, and of the file's bind sources.
 /// `.env` always counts, because a deploy succeeds without it.
-fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<String> {
+fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<DataName> {
     let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
         let path = Path::new(&it.path);
         file.directory.join(path.strip_prefix(&last_deploy.directory).unwrap_or(path))
@@ -221,7 +240,7 @@ fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<String> {
     deployed
         .chain(binds)
         .chain([file.directory.join(".env")])
-        .map(|path| path.display().to_string())
+        .map(|path| DataName::from_path(&path))
         .collect()
 }
 
@@ -263,7 +282,7 @@ fn save_files(
         let backup = Backup::new(File::open(path).map_err(failed(path))?, b".", skipped);
         manifest.files = add(&manifest.folder, backup, folder)?;
     }
-    for name in &content.linked_files {
+    for name in content.linked_files.iter().map(DataName::as_str) {
         let path = Path::new(name);
         let file_name = path.file_name().unwrap_or_default().as_encoded_bytes();
         let backup = Backup::new(File::open(path).map_err(failed(path))?, file_name, Vec::new());
@@ -288,20 +307,20 @@ fn save_data(
     let specs = Vec::from_iter(plan.specs.iter().chain(&plan.undeployed));
     for export in &plan.content.exports {
         let group = next_group(manifest);
-        announce(&export.names.join(", "), ctx)?;
+        announce(&DataName::join(&export.names, ", "), ctx)?;
         let body =
             export.client.stream("GET", &data::export_path(&export.names), Payload::None)?.body;
         let bar = ProgressBar::new("Saving", None).quiet(!ctx.is_terminal);
         let mut stream =
             Interruptible(ExportStream::new(body, Some(export.bytes), bar), is_interrupted);
         for name in &export.names {
-            let archive = folder.add(name, &mut |output| {
+            let archive = folder.add(name.as_str(), &mut |output| {
                 copy_backup(&mut stream, output).map_err(|error| match error {
                     ArchiveError::Read(cause) => cause.to_string(),
                     error => error.full_text(),
                 })
             })?;
-            if *name == manifest.folder {
+            if *name == *manifest.folder {
                 manifest.files = archive;
             } else {
                 manifest.data.push(SavedData {

@@ -40,7 +40,7 @@ pub(super) fn warn_if_failed(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     let Err(error) = started else { return Ok(()) };
-    ctx.print_error(&format!("WARNING: not all services have started again: {error}"))
+    ctx.warn(&error.problem().prefixed("not all services have started again: "))
 }
 
 /// Calls `work` while the services are stopped. The inner result is that of their start.

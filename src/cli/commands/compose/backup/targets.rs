@@ -12,12 +12,11 @@ use std::path::Path;
 use skep_base::collections::BTreeMap;
 use skep_compose::project::{Project, resolve_path};
 use skep_compose::translate::clean;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::volume::DataStatus;
-use skep_model::local_data::contains;
 use skep_model::node::NodeState;
-use skep_model::volume::is_bind;
 
 use super::content::bind_sources;
 use super::files::Staged;
@@ -32,9 +31,9 @@ const REDIRECTED: &str = "restored-data";
 /// One archive, and where it goes.
 pub(super) struct Import<'a> {
     pub saved: &'a SavedData,
-    pub name: String,
+    pub name: DataName,
     /// `name` without symbolic links.
-    pub real_name: String,
+    pub real_name: DataName,
     pub node: &'a Node,
     pub is_outside: bool,
     pub redirect: Option<Redirect>,
@@ -43,7 +42,7 @@ pub(super) struct Import<'a> {
 /// Why an archive does not go where the project's files expect it.
 pub(super) struct Redirect {
     /// The name in those files.
-    pub from: String,
+    pub from: DataName,
     pub owner: String,
 }
 
@@ -68,7 +67,7 @@ pub(super) struct NodeView<'a> {
     client: Client,
     /// Only this node gets the files of the folder.
     staged: Option<&'a Staged>,
-    directory: String,
+    directory: DataName,
     foreign: Vec<Foreign>,
 }
 
@@ -84,16 +83,17 @@ impl<'a> Targets<'a> {
         let mut views = BTreeMap::new();
         let mut imports = Vec::new();
         for (saved, name) in &named {
-            if staged.outside_file(saved).is_some_and(|file| file.equals(Path::new(name))) {
+            let path = Path::new(name.as_str());
+            if staged.outside_file(saved).is_some_and(|file| file.equals(path)) {
                 continue;
             }
             let group = named.iter().filter(|(other, _)| other.group == saved.group);
-            let node = self.node_of(saved, &Vec::from_iter(group.map(|(_, name)| name.as_str())));
+            let node = self.node_of(saved, &Vec::from_iter(group.map(|(_, name)| name)));
             let view = views.entry(&node.id).or_insert_with(|| self.view(node, staged));
             let mut import = view.import(saved, name.clone(), node)?;
             // A missing env file is nobody's data, and the copy cannot start without it.
             let is_missing_file =
-                staged.outside_file(saved).is_some() && Path::new(name).symlink_metadata().is_err();
+                staged.outside_file(saved).is_some() && path.symlink_metadata().is_err();
             if let Some(owner) = view.owner_of(&import.name).filter(|_| !is_missing_file) {
                 import = view.import(saved, self.redirected(name), node)?;
                 if let Some(owner) = view.owner_of(&import.name) {
@@ -110,54 +110,54 @@ impl<'a> Targets<'a> {
     }
 
     /// The name that the project's files give the data in the new directory.
-    fn name_of(&self, saved: &SavedData, staged: &Staged) -> String {
-        let name = &saved.archive.name;
+    fn name_of(&self, saved: &SavedData, staged: &Staged) -> DataName {
+        let name = &saved.name();
         let relative = staged.outside_file(saved).and_then(|file| file.relative.as_deref());
         let source = Some(saved.source.as_str()).filter(|source| !source.is_empty()).or(relative);
         if let Some(source) = source {
             return self.moved_with_folder(source).unwrap_or_else(|| self.bind_path(source));
         }
-        if is_bind(name) {
-            return clean(Path::new(name)).display().to_string();
+        if let Some(path) = name.bind_path() {
+            return DataName::from_path(&clean(path));
         }
         let in_file = || {
             let key = volume_key(self.original?, name)?;
-            self.file?.root.get("volumes")?.get(key)?.str_at("name").map(str::to_owned)
+            self.file?.root.get("volumes")?.get(key)?.str_at("name").map(DataName::new)
         };
         let prefixed = || {
-            let rest = name.strip_prefix(&format!("{}_", self.manifest.project))?;
-            Some(format!("{}_{rest}", self.project))
+            let rest = name.as_str().strip_prefix(&format!("{}_", self.manifest.project))?;
+            Some(DataName::new(format!("{}_{rest}", self.project)))
         };
         in_file().or_else(prefixed).unwrap_or_else(|| name.clone())
     }
 
     /// The new path of a source such as `${PWD}/data`, which the backup has as an absolute path.
-    fn moved_with_folder(&self, source: &str) -> Option<String> {
+    fn moved_with_folder(&self, source: &str) -> Option<DataName> {
         let inner = Path::new(source).strip_prefix(&self.manifest.folder).ok()?;
-        let moved = clean(&self.directory.join(inner)).display().to_string();
+        let moved = DataName::from_path(&clean(&self.directory.join(inner)));
         let mounted = Vec::from_iter(bind_sources(self.file?).map(|it| self.bind_path(it)));
         (mounted.contains(&moved) && !mounted.contains(&self.bind_path(source))).then_some(moved)
     }
 
     /// The absolute path of a bind source as the Compose file has it.
-    pub(super) fn bind_path(&self, source: &str) -> String {
+    pub(super) fn bind_path(&self, source: &str) -> DataName {
         let home = std::env::var("HOME").ok();
-        resolve_path(self.directory, home.as_ref(), source).display().to_string()
+        DataName::from_path(&resolve_path(self.directory, home.as_ref(), source))
     }
 
     /// The restored project's substitute for another project's volume or path.
-    fn redirected(&self, name: &str) -> String {
-        if is_bind(name) {
+    fn redirected(&self, name: &DataName) -> DataName {
+        if name.is_bind() {
             return self.bind_path(&redirected_source(name));
         }
         let key = self.file.and_then(|file| volume_key(file, name));
-        format!("{}_{}", self.project, key.unwrap_or(name))
+        DataName::new(format!("{}_{}", self.project, key.unwrap_or(name.as_str())))
     }
 
-    fn node_of(&self, saved: &SavedData, group: &[&str]) -> &'a Node {
+    fn node_of(&self, saved: &SavedData, group: &[&DataName]) -> &'a Node {
         let live = || self.cluster.nodes.iter().filter(|node| node.status.state != NodeState::Down);
-        let is_member = |claimed: &str| {
-            group.iter().any(|name| claimed == *name || claimed == self.redirected(name))
+        let is_member = |claimed: &DataName| {
+            group.iter().any(|name| claimed == *name || *claimed == self.redirected(name))
         };
         let claimed = live().find(|node| {
             let mut own = self.owners.own.iter();
@@ -170,14 +170,14 @@ impl<'a> Targets<'a> {
     pub(super) fn view<'v>(&'v self, node: &Node, staged: &'v Staged) -> NodeView<'v> {
         let client = self.client.on_node(&node.id);
         // A path on a disk that is not mounted keeps its name. No import writes to such a disk.
-        let resolve = |name: &str| real_name(&client, name).unwrap_or_else(|_| name.to_owned());
-        let directory = resolve(&self.directory.to_string_lossy());
+        let resolve = |name: &DataName| real_name(&client, name).unwrap_or_else(|_| name.clone());
+        let directory = resolve(&DataName::from_path(self.directory));
         let is_own_folder = self.owners.is_own_folder(self.directory);
         let mut foreign = Vec::new();
         for Foreign { name, owner, is_exclusive } in &self.owners.foreign {
             let name = resolve(name);
             // The user has chosen a directory below this path, or deploys two projects from one.
-            let is_around = contains(&name, &directory) && (name != directory || is_own_folder);
+            let is_around = name.contains(&directory) && (name != directory || is_own_folder);
             if !is_around {
                 foreign.push(Foreign { name, owner: owner.clone(), is_exclusive: *is_exclusive });
             }
@@ -188,22 +188,22 @@ impl<'a> Targets<'a> {
 }
 
 impl NodeView<'_> {
-    fn resolve(&self, name: &str) -> Result<String, CliError> {
-        match self.staged.filter(|_| is_bind(name)) {
-            Some(staged) => Ok(staged.resolve_after_merge(Path::new(name)).display().to_string()),
+    fn resolve(&self, name: &DataName) -> Result<DataName, CliError> {
+        match self.staged.zip(name.bind_path()) {
+            Some((staged, path)) => Ok(DataName::from_path(&staged.resolve_after_merge(path))),
             None => real_name(&self.client, name),
         }
     }
 
     /// The other project whose data changes if the restored one writes to `name`. Under its own name, a
     /// project also owns the data that it shares with others.
-    pub(super) fn owner_of(&self, name: &str) -> Option<String> {
+    pub(super) fn owner_of(&self, name: &DataName) -> Option<String> {
         let Targets { owners, manifest, project, directory, .. } = self.targets;
-        let real_name = self.resolve(name).unwrap_or_else(|_| name.to_owned());
+        let real_name = self.resolve(name).unwrap_or_else(|_| name.clone());
         let is_own = (owners.is_own_folder(directory)
-            && owners.own.iter().any(|copy| copy.name == name))
-            || contains(&self.directory, &real_name)
-            || name.starts_with(&format!("{project}_"));
+            && owners.own.iter().any(|copy| copy.name == *name))
+            || self.directory.contains(&real_name)
+            || name.as_str().starts_with(&format!("{project}_"));
         if is_own && manifest.project == *project {
             return None;
         }
@@ -212,7 +212,7 @@ impl NodeView<'_> {
     }
 
     /// The other project that has files at `path` itself, which may be a link.
-    pub(super) fn owner_of_entry(&self, path: &str) -> Option<&str> {
+    pub(super) fn owner_of_entry(&self, path: &DataName) -> Option<&str> {
         let found = self.foreign.iter().find(|foreign| foreign.is_changed_by(path));
         found.map(|foreign| foreign.owner.as_str())
     }
@@ -220,35 +220,35 @@ impl NodeView<'_> {
     fn import<'a>(
         &self,
         saved: &'a SavedData,
-        name: String,
+        name: DataName,
         node: &'a Node,
     ) -> Result<Import<'a>, CliError> {
         let real_name = self.resolve(&name)?;
-        if Path::new(&self.directory).starts_with(&real_name) {
+        if Path::new(self.directory.as_str()).starts_with(real_name.as_str()) {
             return Err(plain(format!(
                 "the backup has data for {name}, which contains this directory: restore it elsewhere"
             )));
         }
-        let is_outside = is_bind(&name) && !contains(&self.directory, &real_name);
+        let is_outside = name.is_bind() && !self.directory.contains(&real_name);
         Ok(Import { saved, name, real_name, node, is_outside, redirect: None })
     }
 }
 
 /// The bind source that replaces another project's absolute `path`.
-pub(super) fn redirected_source(path: &str) -> String {
+pub(super) fn redirected_source(path: &DataName) -> String {
     format!("./{REDIRECTED}{path}")
 }
 
-fn volume_key<'a>(file: &'a Project, name: &str) -> Option<&'a str> {
+fn volume_key<'a>(file: &'a Project, name: &DataName) -> Option<&'a str> {
     let mut volumes = file.root.entries_at("volumes");
-    volumes.find(|(_, volume)| volume.str_at("name") == Some(name)).map(|(key, _)| key)
+    volumes.find(|(_, volume)| volume.str_at("name") == Some(name.as_str())).map(|(key, _)| key)
 }
 
 /// A path without the symbolic links that the node has now. A volume keeps its name.
-pub(super) fn real_name(node: &Client, name: &str) -> Result<String, CliError> {
-    if !is_bind(name) {
-        return Ok(name.to_owned());
+pub(super) fn real_name(node: &Client, name: &DataName) -> Result<DataName, CliError> {
+    if !name.is_bind() {
+        return Ok(name.clone());
     }
-    let status: DataStatus = node.get(&format!("/skep/data?name={}", encode(name)))?;
-    Ok(if status.real_path.is_empty() { name.to_owned() } else { status.real_path })
+    let status: DataStatus = node.get(&format!("/skep/data?name={}", encode(name.as_str())))?;
+    Ok(if status.real_path.is_empty() { name.clone() } else { DataName::new(status.real_path) })
 }

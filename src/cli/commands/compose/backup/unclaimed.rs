@@ -4,14 +4,13 @@
 //! The backup saves the project's own volumes. Any other data may be large and belong to a service
 //! that has never run, so the backup names it, and saves it with `--include`.
 
-use skep_base::escape;
 use skep_compose::project::Project;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::project::{LeftOut, ProjectGroup, ProjectState};
 use skep_model::engine::volume::Volume;
 use skep_model::host_path::may_hold_data;
-use skep_model::local_data::{contains, overlaps};
-use skep_model::volume::is_bind;
+use skep_model::problem::Problem;
 
 use super::content::{volume_names, writable_bind_sources};
 use crate::args::compose_data::Backup as Args;
@@ -31,7 +30,7 @@ pub(super) fn add(
     if names.is_empty() {
         return Ok(());
     }
-    let folder = file.directory.to_string_lossy();
+    let folder = DataName::from_path(&file.directory);
     let own_prefix = format!("{}_", file.root.str_at("name").unwrap_or_default());
     let nodes: Vec<Node> = ctx.client.get("/nodes")?;
     let own_node = ctx.client.brief_info()?.swarm.node_id;
@@ -39,20 +38,20 @@ pub(super) fn add(
         let status_on = |node: &Node| statuses.get(&node.id).and_then(Option::as_ref);
         let is_holder = |node: &&Node| {
             status_on(node).is_some_and(|status| {
-                if is_bind(&name) { status.has_content } else { status.exists }
+                if name.is_bind() { status.has_content } else { status.exists }
             })
         };
-        let is_wanted = name.starts_with(&own_prefix)
+        let is_wanted = name.as_str().starts_with(&own_prefix)
             || args.include.iter().any(|included| normalize(included) == name);
         let reason = match Vec::from_iter(nodes.iter().filter(is_holder))[..] {
             [] if nodes.iter().all(|node| status_on(node).is_some()) => continue,
             [] => {
-                let warning = format!("WARNING: a node that does not respond may have {name}");
-                ctx.print_error(&escape::single_line(&warning))?;
+                let warning = format!("a node that does not respond may have {name}");
+                ctx.warn(&Problem::new(warning).about(name).single_line())?;
                 continue;
             }
             // The archive of the folder has it.
-            [node] if node.id == own_node && contains(&folder, &name) => continue,
+            [node] if node.id == own_node && folder.contains(&name) => continue,
             [node] if is_wanted => {
                 state.groups.push(group_of(name, node, ctx)?);
                 continue;
@@ -60,9 +59,9 @@ pub(super) fn add(
             [_] => "no deployed service uses it; --include saves it",
             _ => "no service claims it, and it is on several nodes or on the network",
         };
-        if contains(&folder, &name) {
-            let warning = format!("WARNING: the backup has {name} only as it is here: {reason}");
-            ctx.print_error(&escape::single_line(&warning))?;
+        if folder.contains(&name) {
+            let warning = format!("the backup has {name} only as it is here: {reason}");
+            ctx.warn(&Problem::new(warning).about(name).single_line())?;
         } else {
             state.unclaimed.push(LeftOut { name, reason: reason.to_owned() });
         }
@@ -71,24 +70,27 @@ pub(super) fn add(
 }
 
 /// The file's volumes and writable binds that `state` does not mention.
-fn candidates(file: &Project, state: &ProjectState) -> Vec<String> {
+fn candidates(file: &Project, state: &ProjectState) -> Vec<DataName> {
     let paths = writable_bind_sources(file).map(|source| file.resolve(source));
     let paths = paths.filter(|path| !file.directory.starts_with(path));
-    let mut names = Vec::from_iter(paths.map(|path| path.display().to_string()));
-    names.retain(|path| may_hold_data(path));
-    names.extend(volume_names(file).map(str::to_owned));
+    let mut names = Vec::from_iter(paths.map(|path| DataName::from_path(&path)));
+    names.retain(|path| may_hold_data(path.as_str()));
+    names.extend(volume_names(file));
     let claimed = state.groups.iter().flat_map(|group| &group.data);
     let mut known = Vec::from_iter(claimed.chain(state.unclaimed.iter().map(|other| &other.name)));
     // The backup leaves out a bind around the folder, so that one says nothing of the data in it.
-    known.retain(|other| file.directory.parent().is_none_or(|parent| !parent.starts_with(other)));
-    names.retain(|name| !known.iter().any(|other| overlaps(other, name)));
+    known.retain(|other| {
+        file.directory.parent().is_none_or(|parent| !parent.starts_with(other.as_str()))
+    });
+    names.retain(|name| !known.iter().any(|other| other.overlaps(name)));
     names
 }
 
-fn group_of(name: String, node: &Node, ctx: &Context) -> Result<ProjectGroup, CliError> {
-    let volume =
-        || ctx.client.on_node(&node.id).get::<Volume>(&format!("/volumes/{}", encode(&name)));
-    let has_options = !is_bind(&name) && !volume()?.options.is_empty();
+fn group_of(name: DataName, node: &Node, ctx: &Context) -> Result<ProjectGroup, CliError> {
+    let volume = || {
+        ctx.client.on_node(&node.id).get::<Volume>(&format!("/volumes/{}", encode(name.as_str())))
+    };
+    let has_options = !name.is_bind() && !volume()?.options.is_empty();
     Ok(ProjectGroup {
         node_id: node.id.clone(),
         node_name: node.description.hostname.clone(),

@@ -1,9 +1,11 @@
 //! The update of one service, and its writes.
 
 use skep_base::collections::BTreeSet;
+use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::update_labels::UpdateLabels;
 
 use crate::client::{Client, services};
@@ -30,7 +32,7 @@ pub(super) struct Change {
     /// The service's name, and those of its direct and indirect dependencies.
     pub needs: BTreeSet<String>,
     /// The volumes and bind sources that these services write to.
-    pub data: BTreeSet<String>,
+    pub data: BTreeSet<DataName>,
     /// Those of the new image.
     pub manifests: Manifests,
     pub stage: Stage,
@@ -42,7 +44,7 @@ impl Change {
         service: &Service,
         tasks: &[ObservedTask],
         needs: BTreeSet<String>,
-        data: BTreeSet<String>,
+        data: BTreeSet<DataName>,
     ) -> Self {
         let (mut old, new, mut stage) =
             (service.spec.clone(), service.spec.clone(), Stage::Planned);
@@ -82,14 +84,11 @@ impl Change {
         self.stage == Stage::Started && has_changed && !self.data.is_empty()
     }
 
-    pub(super) fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> Problem {
         let digest = |spec| Some(Reference::parse(image_of(spec)).ok()?.digest()?.short());
         let [old, new] = [&self.old, &self.new].map(|spec| digest(spec).unwrap_or_default());
-        format!(
-            "service {}: {} from {old} to {new}",
-            self.name(),
-            strip_digest(image_of(&self.new))
-        )
+        let (name, tag) = (self.name(), strip_digest(image_of(&self.new)));
+        Problem::new(format!("service {name}: {tag} from {old} to {new}")).about(name)
     }
 
     /// Gives `spec` the image of `target`, and marks the update as unfinished.

@@ -3,14 +3,14 @@
 use std::time::Instant;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::data_name::DataName;
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::{RestorePoint, Standby};
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
-use skep_model::local_data::contains;
+use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
 use skep_model::update_labels::RestorePoints;
-use skep_model::volume::{argument, describe};
 
 use super::change::edit_labels;
 use super::monitor::pause;
@@ -30,7 +30,7 @@ const POINT_TIMEOUT_SECS: u64 = 150;
 pub(super) fn written(
     client: &Client,
     services: &[Service],
-) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+) -> Result<BTreeMap<String, Vec<DataName>>, CliError> {
     let plan_service = |service: &Service| {
         let mut plan = ServicePlan::default();
         (plan.desired.spec, plan.desired.is_skipped) = (service.spec.clone(), true);
@@ -51,7 +51,7 @@ pub(super) fn written(
 /// `points`, even if they have fallen behind since.
 pub(super) fn standbys(
     client: &Client,
-    data: &BTreeSet<String>,
+    data: &BTreeSet<DataName>,
     points: &RestorePoints,
 ) -> Result<Vec<Standby>, CliError> {
     let (all, mut chosen) = (crate::client::standbys::fetch(client)?, Vec::<Standby>::new());
@@ -63,30 +63,35 @@ pub(super) fn standbys(
                 && (standby.state == StandbyState::Current || points.contains_key(&standby.id))
         });
         let mut excluded = all.iter().flat_map(|standby| &standby.excluded);
-        let remedy = match usable.max_by_key(|standby| points.contains_key(&standby.id)) {
+        let cause = format!("--restore-data needs a current standby of {}", name.describe());
+        let problem = Problem::new(cause).about(name);
+        let problem = match usable.max_by_key(|standby| points.contains_key(&standby.id)) {
             _ if chosen.iter().any(|standby| standby.covers(name)) => continue,
             Some(standby) => {
                 chosen.push(standby.clone());
                 continue;
             }
-            None if covering.count() > 0 => "see 'skep volume standby ls'".to_owned(),
-            None if excluded.any(|outer| contains(outer, name)) => continue,
-            None => format!("run 'skep volume standby add {}'", argument(name)),
+            None if covering.count() > 0 => problem.run("see", "skep volume standby ls"),
+            None if excluded.any(|outer| outer.contains(name)) => continue,
+            None => problem.run("run", format!("skep volume standby add {}", name.argument())),
         };
-        missing.push(format!(
-            "--restore-data needs a current standby of {}: {remedy}",
-            describe(name)
-        ));
+        missing.push(problem);
     }
-    if missing.is_empty() { Ok(chosen) } else { Err(plain(missing.join("\n"))) }
+    if missing.is_empty() { Ok(chosen) } else { Err(plain(Problem::join(missing, "\n"))) }
 }
 
 /// Creates a restore point with all writes up to this call. Returns its time.
 pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
-    let names = crate::output::standby::names(standby);
-    ctx.print_line(&format!("Creating a restore point of {names}"))?;
-    let failure =
-        || plain(format!("cannot create a restore point of {names}: see 'skep volume standby ls'"));
+    let data =
+        Problem::new(DataName::join(&standby.data, ", ")).about_all(&standby.data).single_line();
+    ctx.print_note(&data.clone().prefixed("Creating a restore point of "))?;
+    let failure = || {
+        plain(
+            data.clone()
+                .prefixed("cannot create a restore point of ")
+                .run("see", "skep volume standby ls"),
+        )
+    };
     let client = &ctx.client;
     let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
     let mut copies =
@@ -130,19 +135,29 @@ pub(super) fn plan_restore(
     standby: &Standby,
     points: &RestorePoints,
 ) -> Result<Restore, CliError> {
-    let (all, volume) = (history(client, standby)?, first_name(standby).to_owned());
+    let (all, volume) = (history(client, standby)?, first_name(standby));
     let Some(time) =
         points.get(&standby.id).filter(|time| all.iter().any(|point| point.time == **time))
     else {
-        return Err(plain(format!(
-            "{} has no restore point from the start of this update: 'skep volume history {}' lists \
-             the others",
-            describe(&volume),
-            argument(&volume)
-        )));
+        return Err(plain(
+            Problem::new(format!(
+                "{} has no restore point from the start of this update",
+                volume.describe()
+            ))
+            .about(volume)
+            .mention("", format!("skep volume history {}", volume.argument()))
+            .advise(" lists the others"),
+        ));
     };
     let (at, node) = (Some(time.to_owned()), Some(standby.node_id.clone()));
-    Ok(Restore { allow_damaged: false, at, force: true, into: None, node, volume })
+    Ok(Restore {
+        allow_damaged: false,
+        at,
+        force: true,
+        into: None,
+        node,
+        volume: volume.to_string(),
+    })
 }
 
 pub(super) fn restore(request: &Restore, ctx: &mut Context) -> Result<(), CliError> {
@@ -151,11 +166,11 @@ pub(super) fn restore(request: &Restore, ctx: &mut Context) -> Result<(), CliErr
     standby::history::restore(request, ctx)
 }
 
-fn first_name(standby: &Standby) -> &str {
+fn first_name(standby: &Standby) -> &DataName {
     standby.data.first().unwrap_or(&standby.name)
 }
 
 fn history(client: &Client, standby: &Standby) -> Result<Vec<RestorePoint>, CliError> {
-    let path = format!("/skep/restore-points?name={}", encode(first_name(standby)));
+    let path = format!("/skep/restore-points?name={}", encode(first_name(standby).as_str()));
     client.on_node(&standby.node_id).get(&path)
 }

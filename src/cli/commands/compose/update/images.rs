@@ -113,7 +113,11 @@ pub(super) fn pull(
             || nodes.iter().any(|node| pull_pinned(&manager.on_node(node), image, ctx).is_err())
         {
             pull_pinned(&manager, image, ctx).map_err(|error| {
-                plain(format!("cannot pull {image}, so nothing was updated: {error}"))
+                plain(
+                    error
+                        .problem()
+                        .prefixed(format!("cannot pull {image}, so nothing was updated: ")),
+                )
             })?;
         }
         live_view::set(key, Mark::Working, "Pulled");
@@ -127,7 +131,11 @@ pub(super) fn pull_previous(changes: &[Change], ctx: &mut Context) -> Result<(),
     for image in changes.iter().map(|change| image_of(&change.old)) {
         if nodes.iter().all(|node| inspect(&node.client, image).is_none()) {
             pull_pinned(&manager, image, ctx).map_err(|error| {
-                plain(format!("no node has {image}, and its pull has failed: {error}"))
+                plain(
+                    error
+                        .problem()
+                        .prefixed(format!("no node has {image}, and its pull has failed: ")),
+                )
             })?;
         }
     }

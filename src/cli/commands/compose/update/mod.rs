@@ -25,8 +25,8 @@ mod updater;
 
 use skep_model::engine::service::Service;
 use skep_model::kind::ServiceKind;
+use skep_model::problem::{Problem, argument};
 use skep_model::update_labels::LEVEL;
-use skep_model::volume::argument;
 
 use self::change::Change;
 use self::plan::UpdatePlan;
@@ -50,7 +50,8 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     check_request(args, &project.name, &before.services)?;
     if feature_level(&ctx.client)? < LEVEL {
         return Err(plain(
-            "the cluster still supports an older release: see 'skep help upgrading'",
+            Problem::new("the cluster still supports an older release")
+                .run("see", "skep help upgrading"),
         ));
     }
     if undo_interrupted(args, &project.name, &before, ctx)? {
@@ -92,7 +93,7 @@ fn apply(args: &Update, mut updater: Updater<'_>, ctx: &mut Context) -> Result<(
     let verb = if args.dry_run { "Would update" } else { "Updated" };
     let mut lines =
         updater.changes.iter().filter(|change| change.has_new_image()).map(Change::describe);
-    lines.try_for_each(|line| ctx.print_line(&format!("{verb} {line}")))
+    lines.try_for_each(|line| ctx.print_note(&line.prefixed(format!("{verb} "))))
 }
 
 /// Rolls an unfinished update back if no new image has run on data. Returns whether it did.
@@ -131,10 +132,14 @@ fn check_not_down(
             .iter()
             .any(|it| it.update_labels().is_unfinished())
     {
-        return Err(plain(format!(
-            "project {project} is down: run 'skep compose create', which starts nothing, then this \
-             command, and then 'skep compose up -d'"
-        )));
+        return Err(plain(
+            Problem::new(format!("project {project} is down"))
+                .mention("run", "skep compose create")
+                .mention(
+                    ", which starts nothing, then this command, and then",
+                    "skep compose up -d",
+                ),
+        ));
     }
     Ok(())
 }
@@ -151,14 +156,13 @@ fn check_request(args: &Update, project: &str, services: &[Service]) -> Result<(
     let mut keys = args.services.iter().map(String::as_str);
     let missing = keys.find(|key| services.iter().all(|service| key_of(&service.spec) != *key));
     if let Some(name) = missing.or(services.is_empty().then_some(project)) {
-        return Err(plain(format!("{name} has no container to update: run 'skep compose up -d'")));
+        return Err(plain(
+            Problem::new(format!("{name} has no container to update"))
+                .run("run", "skep compose up -d"),
+        ));
     }
     if let Some(held) = services.iter().find(|service| service.is_held()) {
-        return Err(plain(format!(
-            "service {} is held since the cluster was recovered: run 'skep compose up -d' with its \
-             current file",
-            held.spec.name
-        )));
+        return Err(super::lifecycle::held_error(held));
     }
     Ok(())
 }
@@ -170,13 +174,15 @@ fn check_unfinished(
     ctx: &Context,
 ) -> Result<(), CliError> {
     match choices(args, project, services, ctx) {
-        None if args.rollback => Err(plain(format!(
-            "project {project} has no unfinished update: to undo a finished one, put the older \
-             tag or digest in the file, and run 'skep compose up -d'"
-        ))),
-        Some(choices) if args.retry && args.restore_data => Err(plain(format!(
+        None if args.rollback => {
+            Err(plain(Problem::new(format!("project {project} has no unfinished update")).mention(
+                "to undo a finished one, put the older tag or digest in the file, and run",
+                "skep compose up -d",
+            )))
+        }
+        Some(choices) if args.retry && args.restore_data => Err(plain(choices.prefixed(
             "--retry cannot restore data that the unfinished update may have migrated: roll back \
-             first, or leave out --restore-data.\n{choices}"
+             first, or leave out --restore-data.\n",
         ))),
         Some(choices) if !args.rollback && !args.retry => Err(plain(choices)),
         Some(_) | None => Ok(()),
@@ -188,7 +194,7 @@ fn is_unfinished(service: &Service) -> bool {
 }
 
 /// The commands that end an unfinished update, if there is one.
-fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) -> Option<String> {
+fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) -> Option<Problem> {
     let unfinished = services.iter().filter(|service| is_unfinished(service));
     let names: Vec<&str> = unfinished.map(|service| service.spec.name.as_str()).collect();
     if names.is_empty() {
@@ -197,10 +203,9 @@ fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) ->
     let command = format!("skep compose -p {}", argument(project));
     let keys: String = args.services.iter().map(|key| format!(" {}", argument(key))).collect();
     let mut text = format!(
-        "The update of {} is unfinished. See '{command} logs'. Fix the cause and run 'up', or choose:\n\
-         Try again with the newest images:\n  {command} update --retry{keys}\n\
-         Return to the previous images, if they can read the current data:\n  {command} update --rollback",
-        names.join(", ")
+        ". Fix the cause and run 'up', or choose:\nTry again with the newest images:\n  {command} \
+         update --retry{keys}\nReturn to the previous images, if they can read the current \
+         data:\n  {command} update --rollback"
     );
     let points =
         Vec::from_iter(services.iter().flat_map(|it| it.spec.update_labels().restore_points));
@@ -215,5 +220,7 @@ fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) ->
              {command} update --rollback --restore-data"
         );
     }
-    Some(text)
+    let cause = format!("The update of {} is unfinished", names.join(", "));
+    let problem = Problem::new(cause).about_all(names).separated_by(". ");
+    Some(problem.mention("See", format!("{command} logs")).advise(text))
 }

@@ -10,6 +10,7 @@ use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::system::Info;
 use skep_model::engine::task::Task;
 use skep_model::image::reference::strip_digest;
+use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
 use super::change::Change;
@@ -163,8 +164,9 @@ impl<'a> Monitor<'a> {
         for watched in &mut self.services {
             let name = watched.spec.name.clone();
             let service = snapshot.service(&name).filter(|service| !service.spec.stopped);
-            let service =
-                service.ok_or_else(|| plain(format!("service {name} was stopped or removed")))?;
+            let service = service.ok_or_else(|| {
+                plain(Problem::new(format!("service {name} was stopped or removed")).about(&name))
+            })?;
             let ready_secs = watched.ready_secs(service, snapshot);
             let mut failure = watched.failure(service, snapshot).filter(|_| !self.is_rollback);
             if watched.progress.satisfies(Condition::Started)
@@ -172,16 +174,18 @@ impl<'a> Monitor<'a> {
             {
                 let result =
                     hooks::run(ctx, &service.spec, Hook::PostStart, &watched.new_tasks.earlier);
-                failure = failure.or(result.err().map(|error| error.to_string()));
+                failure = failure.or(result.err().map(|error| error.problem()));
             }
             if is_late && ready_secs.is_none() {
                 let (limit, state) = (self.timeout_secs, &watched.progress.summary);
-                failure
-                    .get_or_insert(format!("not ready after {limit} s (--wait-timeout): {state}"));
+                let cause = format!("not ready after {limit} s (--wait-timeout): {state}");
+                let names = watched.progress.obstacle.iter().flat_map(|obstacle| &obstacle.names);
+                failure.get_or_insert(Problem::new(cause).about_all(names));
             }
             watched.show(ready_secs, failure.is_some(), self.period_secs, self.is_rollback);
             if let Some(cause) = failure {
-                return Err(plain(format!("service {}: {cause}", self.failed.insert(name))));
+                let name = self.failed.insert(name);
+                return Err(plain(cause.prefixed(format!("service {name}: ")).about(name)));
             }
             is_done &= ready_secs >= Some(self.period_secs);
         }
@@ -241,16 +245,16 @@ impl Watched {
         self.ready.as_ref().map(|(_, since)| since.elapsed().as_secs())
     }
 
-    fn failure(&mut self, service: &Service, snapshot: &Snapshot) -> Option<String> {
+    fn failure(&mut self, service: &Service, snapshot: &Snapshot) -> Option<Problem> {
         if image_of(&service.spec) != image_of(&self.spec) {
-            return Some("it was rolled back, or another client has changed its image".to_owned());
+            return Some("it was rolled back, or another client has changed its image".into());
         }
         self.new_tasks.first_failure(service, snapshot)
     }
 }
 
 /// Why no image would work now: the service or a dependency lacks its node.
-pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<String> {
+pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<Problem> {
     for service in change.needs.iter().filter_map(|name| snapshot.service(name)) {
         for task in snapshot.tasks_of(&service.id).filter(|it| it.should_run() && !it.has_ended()) {
             if task.is_stalled() {
@@ -261,7 +265,11 @@ pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> O
             if !task.node_id.is_empty()
                 && node.get_within::<Info>("/info?skipNodeWarnings=1", NODE_TIMEOUT_SECS).is_err()
             {
-                return Some(format!("the node of service {} does not respond", service.spec.name));
+                let name = &service.spec.name;
+                return Some(
+                    Problem::new(format!("the node of service {name} does not respond"))
+                        .about(name),
+                );
             }
         }
     }

@@ -2,11 +2,13 @@
 
 use skep_base::collections::BTreeSet;
 use skep_compose::project::closure;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::image::reference::strip_digest;
 use skep_model::label;
+use skep_model::problem::Problem;
 
 use super::change::{Change, Stage};
 use super::images::{self, Lookups};
@@ -26,6 +28,7 @@ use crate::deploy::wait::is_idle;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
 use crate::live_view::{self, Mark};
+use crate::message::own_name;
 use crate::tasks::ObservedTask;
 
 pub(super) struct UpdatePlan {
@@ -87,7 +90,7 @@ struct Planner<'a> {
     /// The jobs that stay on their old images, with the reasons. The new images of their dependents may need them.
     blocking_jobs: Vec<(String, String)>,
     /// The data of all selected services that follow a tag.
-    data: BTreeSet<String>,
+    data: BTreeSet<DataName>,
 }
 
 impl Planner<'_> {
@@ -180,7 +183,7 @@ impl Planner<'_> {
                 }
             },
         };
-        ctx.print_error(&format!("Skipping service {name}: {obstacle}"))?;
+        ctx.print_error(&format!("Skipping service {}: {obstacle}", own_name(name)))?;
         live_view::set(key, Mark::Failed, "Skipped");
         self.blocking_jobs.extend(self.has_exited(service).then(|| (name.clone(), obstacle)));
         Ok(())
@@ -188,8 +191,8 @@ impl Planner<'_> {
 
     fn candidate(&mut self, service: &Service, ctx: &mut Context) -> Result<Candidate, CliError> {
         let old = &service.spec;
-        let unknown =
-            || Candidate::Held(format!("the lookup of the image of {} has failed", old.name));
+        let name = own_name(&old.name);
+        let unknown = || Candidate::Held(format!("the lookup of the image of {name} has failed"));
         let Some(mut new) = self.lookups.newest(old, ctx)? else { return Ok(unknown()) };
         if image_of(&new) == image_of(old) {
             return Ok(Candidate::Unchanged);
@@ -199,8 +202,8 @@ impl Planner<'_> {
             variants::hosts(self.nodes.iter(), &variants::task_nodes(&self.tasks, &service.id));
         let client = ctx.client.with_registry_auth(login.as_deref());
         let followed = variants::follow(&client, &mut new, old, &hosts).map_err(|error| {
-            let CliError::Daemon { message, .. } = error else { return error };
-            plain(format!("service {}: {message}\nNothing was updated.", old.name))
+            let CliError::Daemon { problem, .. } = error else { return error };
+            plain(problem.prefixed(format!("service {name}: ")).suffixed("\nNothing was updated."))
         })?;
         let Some(manifests) = followed else {
             self.lookups.mark_failed(old);
@@ -211,13 +214,11 @@ impl Planner<'_> {
             Candidate::Unchanged
         } else if !self.args.retry && has_failed(project, image_of(&new), &manifests) {
             Candidate::Held(format!(
-                "the new image of {} has failed before; --retry tries it again",
-                old.name
+                "the new image of {name} has failed before; --retry tries it again"
             ))
         } else if !self.args.retry && is_older(&client, image_of(&new), image_of(old)) {
             Candidate::Held(format!(
-                "the tag of {} has gone back to an older image; --retry installs that",
-                old.name
+                "the tag of {name} has gone back to an older image; --retry installs that"
             ))
         } else {
             Candidate::New(Box::new(new), manifests)
@@ -292,12 +293,12 @@ fn owner_and_tag(image: &str) -> Option<(&str, &str)> {
 
 /// Refuses an image for which `up` would warn about the data, as when its `VOLUME` has moved.
 fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CliError> {
-    let problems = |image_volumes| -> Result<Vec<String>, CliError> {
+    let problems = |image_volumes| -> Result<Vec<Problem>, CliError> {
         let mut service = ServicePlan { image_volumes, ..<_>::default() };
         service.desired.spec = old.clone();
         let mut plan = plan::data::fetch(client, &[service], &<_>::default())?;
         let plan = plan.services.pop().unwrap_or_default();
-        Ok([plan.errors, plan.warnings].concat())
+        Ok(plan.errors.iter().chain(&plan.warnings).map(|text| plan.details.of(text)).collect())
     };
     let mut paths = client.post_json::<ServiceCheck>("/skep/services/check", new)?.image_volumes;
     let all: ClusterVolumeList = client.get("/skep/volumes")?;
@@ -309,13 +310,18 @@ fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Resul
             .any(|volume| volume.image_path == *path && volume.services.contains(&old.name))
     });
     let known = problems(paths)?;
-    match found.iter().find(|problem| !known.contains(problem)) {
-        Some(problem) => Err(plain(format!(
-            "service {}: {problem}\nNothing was updated. Once the mounts are right, run 'skep compose \
-             up -d --pull always {}'.",
-            new.name,
-            key_of(new)
-        ))),
+    match found.into_iter().find(|problem| !known.contains(problem)) {
+        Some(problem) => Err(plain(
+            problem
+                .prefixed(format!("service {}: ", new.name))
+                .about(&new.name)
+                .next_remedy("\n")
+                .mention(
+                    "Nothing was updated. Once the mounts are right, run",
+                    format!("skep compose up -d --pull always {}", key_of(new)),
+                )
+                .advise("."),
+        )),
         None => Ok(()),
     }
 }

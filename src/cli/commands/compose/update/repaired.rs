@@ -4,6 +4,7 @@
 use skep_model::dependency::Condition;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::label;
+use skep_model::problem::Problem;
 use skep_model::update_labels::UpdateLabels;
 use skep_model::verdict::Verdict;
 
@@ -33,7 +34,8 @@ pub(super) fn finish(
     for Service { spec, .. } in
         snapshot.services.iter_mut().filter(|service| is_unfinished(service))
     {
-        ctx.print_line(&format!("Service {} works since its last update", spec.name))?;
+        let note = Problem::new(format!("Service {} works since its last update", spec.name));
+        ctx.print_note(&note.about(&spec.name))?;
         accept(spec);
         if !args.dry_run {
             edit(&ctx.client, &spec.name, &accept)?;

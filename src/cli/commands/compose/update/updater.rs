@@ -5,6 +5,7 @@
 
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;
+use skep_model::problem::Problem;
 use skep_model::update_labels::{RestorePoints, UpdateLabels};
 
 use super::change::{Change, Stage, edit, edit_labels};
@@ -24,6 +25,7 @@ use crate::deploy::wait::{is_idle, wait_until_stopped};
 use crate::error::{CliError, plain, report};
 use crate::images::move_tags;
 use crate::live_view::Mark;
+use crate::message::with_own_names;
 
 pub(super) struct Updater<'a> {
     args: &'a Update,
@@ -86,8 +88,8 @@ impl<'a> Updater<'a> {
     /// Prints the choices if the update is unfinished, and sets the exit status.
     fn fail(&mut self) -> Result<(), CliError> {
         let services: Vec<Service> = cluster::list(&self.ctx.client, "/services", self.project)?;
-        if let Some(text) = choices(self.args, self.project, &services, &self.ctx) {
-            self.ctx.print_error(&text)?;
+        if let Some(problem) = choices(self.args, self.project, &services, &self.ctx) {
+            self.ctx.print_error(&with_own_names(&problem))?;
         }
         Err(CliError::Status(if monitor::is_interrupted() { INTERRUPTED } else { 1 }))
     }
@@ -99,10 +101,13 @@ impl<'a> Updater<'a> {
                 [&now, self.before].map(|it| it.service(change.name()).map(|it| &it.spec));
             let obstacle = match current == planned {
                 true => monitor::outage(&self.ctx.client, change, &now),
-                false => Some(format!("another client has changed service {}", change.name())),
+                false => Some(
+                    Problem::new(format!("another client has changed service {}", change.name()))
+                        .about(change.name()),
+                ),
             };
             if let Some(obstacle) = obstacle {
-                return Err(plain(format!("{obstacle}\nNothing was updated: try again later.")));
+                return Err(plain(obstacle.suffixed("\nNothing was updated: try again later.")));
             }
         }
         Ok(())
@@ -300,7 +305,7 @@ impl<'a> Updater<'a> {
             }
             result = result.and(monitor.wait(&mut self.ctx));
         }
-        result.map_err(|error| plain(format!("the rollback has failed: {error}")))?;
+        result.map_err(|error| plain(error.problem().prefixed("the rollback has failed: ")))?;
         let mut reverted = self.changes.iter().filter(|change| matches(change));
         let previous = reverted.clone().filter(|it| it.has_new_image()).map(|it| image_of(&it.old));
         move_tags(&previous.collect(), &self.ctx);

@@ -19,6 +19,7 @@ use skep_base::base64;
 use skep_base::units::human_size;
 use skep_model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat};
 use skep_model::error_code::ErrorCode;
+use skep_model::problem::Problem;
 
 pub(crate) use self::paths::split_container;
 use self::paths::{Existing, Source, requires_directory, resolve_destination};
@@ -55,7 +56,8 @@ pub(crate) fn run(args: &Cp, ctx: &mut Context) -> Result<(), CliError> {
             upload(args, &Remote { client: &client, container }, path, shows_progress)
         }
         (Some(_), Some(_)) => Err(plain(
-            "copying between containers is not supported: use 'skep cp A:PATH - | skep cp - B:DIR'",
+            Problem::new("copying between containers is not supported")
+                .mention("use", "skep cp A:PATH - | skep cp - B:DIR"),
         )),
         (None, None) => Err(plain("must specify at least one container source, as CONTAINER:PATH")),
     }?;

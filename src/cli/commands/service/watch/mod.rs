@@ -8,6 +8,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::escape;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::{PullStatus, Task};
+use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
@@ -49,7 +50,7 @@ pub(crate) struct ServiceSnapshot {
 pub(crate) enum WaitOutcome {
     Converged,
     /// The update or rollback was paused.
-    Failed(String),
+    Failed(Problem),
 }
 
 /// The progress line of one task.
@@ -87,9 +88,9 @@ pub(crate) struct Watch {
     name: String,
     task_errors: TaskErrors,
     /// Task errors since the last call of [`Self::take_messages`].
-    errors: Vec<String>,
+    errors: Vec<Problem>,
     /// Why the update was rolled back, or ended with tasks that do not run.
-    outcome_messages: Vec<String>,
+    outcome_messages: Vec<Problem>,
 }
 
 impl Watch {
@@ -143,11 +144,13 @@ impl Watch {
         let is_final = !all_running && desired.is_some_and(|desired| running + exited >= desired);
         self.exited_since = is_final.then(|| self.exited_since.unwrap_or(now));
         if self.exited_since.is_some_and(|since| now - since >= STABLE_MILLIS) && !self.saw_update {
-            return Some(WaitOutcome::Failed(format!(
-                "{exited} of the tasks have exited, and the restart policy does not replace them: \
-                 'skep service update --force {}' starts them",
-                self.name
-            )));
+            let cause = format!(
+                "{exited} of the tasks have exited, and the restart policy does not replace them"
+            );
+            let command = format!("skep service update --force {}", self.name);
+            return Some(WaitOutcome::Failed(
+                Problem::new(cause).mention("", command).advise(" starts them"),
+            ));
         }
         self.verify(now, all_running, snapshot)
     }
@@ -206,10 +209,9 @@ impl Watch {
             None => with_error.next_back().map(|task| describe(task, &snapshot.service)),
         };
         self.errors.retain(|error| Some(error) != failure.as_ref());
-        let summary = format!("service {operation} paused: {message}");
-        WaitOutcome::Failed(
-            failure.into_iter().fold(summary, |summary, it| format!("{summary}\n{it}")),
-        )
+        let summary =
+            snapshot.service.details.of(message).prefixed(format!("service {operation} paused: "));
+        WaitOutcome::Failed(Problem::join([summary].into_iter().chain(failure), "\n"))
     }
 
     /// The manager completes an update without the slots that cannot be placed.
@@ -236,7 +238,7 @@ impl Watch {
             self.task_lines.iter().any(|line| line.state.is_none() && line.text != " ");
         messages.retain(|error| (quiet || !shows_errors) && !self.outcome_messages.contains(error));
         messages.append(&mut self.outcome_messages);
-        messages
+        messages.iter().map(Problem::to_string).collect()
     }
 
     fn on_converged(&mut self) -> WaitOutcome {

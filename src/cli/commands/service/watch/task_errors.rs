@@ -1,6 +1,7 @@
 //! Reports the task errors that the progress lines do not show, each one once.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
 use super::{ServiceSnapshot, has_error};
@@ -24,7 +25,7 @@ pub(super) struct TaskErrors {
 
 impl TaskErrors {
     /// The errors that are due at `now`, in milliseconds.
-    pub(super) fn take_due(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Vec<String> {
+    pub(super) fn take_due(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Vec<Problem> {
         let preexisting = self.preexisting.get_or_insert_with(|| {
             let ended = snapshot.tasks.iter().filter(|it| it.has_ended());
             ended

@@ -197,7 +197,7 @@ fn update_status_determines_the_outcome() {
     assert_eq!(watch.poll(0, &status("updating", "")), None);
     assert_eq!(watch.poll(0, &status("completed", "")), Some(WaitOutcome::Converged));
     let mut watch = Watch::new("svc");
-    let reason = "service update paused: task x failed".to_owned();
+    let reason = "service update paused: task x failed".into();
     assert_eq!(
         watch.poll(0, &status("paused", "task x failed")),
         Some(WaitOutcome::Failed(reason))

@@ -4,6 +4,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::{PullStatus, Task};
+use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
@@ -56,11 +57,11 @@ pub(crate) struct Progress {
     ready: bool,
     completed: bool,
     pub converged: bool,
-    pub failure: Option<String>,
+    pub failure: Option<Problem>,
     /// The text of the service's progress line.
     pub summary: String,
     /// The error of its last task that has failed or cannot start.
-    pub obstacle: Option<String>,
+    pub obstacle: Option<Problem>,
     is_job: bool,
     is_scheduled: bool,
     /// The sum of the image pulls that its tasks wait for.
@@ -143,10 +144,10 @@ impl Progress {
         if self.is_unhealthy {
             self.summary.push_str(", unhealthy");
             if matches!(self.goal, Goal::Healthy | Goal::Stable) {
-                self.failure.get_or_insert_with(|| "its health check fails".to_owned());
+                self.failure.get_or_insert_with(|| "its health check fails".into());
             }
         } else if self.has_exited && has_check && self.goal == Goal::Healthy {
-            self.failure.get_or_insert_with(|| "it has a health check, but has exited".to_owned());
+            self.failure.get_or_insert_with(|| "it has a health check, but has exited".into());
         }
     }
 
@@ -260,10 +261,11 @@ impl Progress {
             self.completed || (up_for >= Some(needed) && !may_roll_back && !must_complete);
     }
 
-    pub(crate) fn update_failure(&self, service: &Service) -> Option<String> {
+    pub(crate) fn update_failure(&self, service: &Service) -> Option<Problem> {
         let status = service.update_status.as_ref()?;
         let is_rollback = self.is_written && status.state >= UpdateState::RollbackStarted;
-        (status.state == UpdateState::Paused || is_rollback).then(|| status.message.clone())
+        (status.state == UpdateState::Paused || is_rollback)
+            .then(|| service.details.of(&status.message))
     }
 
     fn slot_failure(
@@ -272,7 +274,7 @@ impl Progress {
         (slot, node): (u64, &str),
         tasks: &[&ObservedTask],
         service: &Service,
-    ) -> Option<String> {
+    ) -> Option<Problem> {
         let attempts = self.attempts.entry((slot, node.to_owned())).or_default();
         attempts.extend(
             tasks.iter().map(|it| it.id.clone()).filter(|it| !self.preexisting.contains(it)),
@@ -297,9 +299,9 @@ impl Progress {
         }
         if is_looping {
             let failed = tasks.iter().rfind(|task| task.verdict == Verdict::Failed);
-            let cause =
-                failed.map_or("a task exited".to_owned(), |task| describe_failure(task, service));
-            return Some(format!("{cause} ({count} attempts)"));
+            let cause = failed
+                .map_or_else(|| "a task exited".into(), |task| describe_failure(task, service));
+            return Some(cause.suffixed(&format!(" ({count} attempts)")));
         }
         let limit = match (latest.verdict == Verdict::Failed, latest.status.err.is_empty()) {
             (true, _) => REPLACEMENT_TIMEOUT_MILLIS,
@@ -312,20 +314,20 @@ impl Progress {
     }
 }
 
-fn describe_failure(task: &ObservedTask, service: &Service) -> String {
+fn describe_failure(task: &ObservedTask, service: &Service) -> Problem {
     explain_if_single(task, service).unwrap_or_else(|| describe(task, service))
 }
 
 /// The bare error of a Compose service's only container, which needs no name.
-fn explain_if_single(task: &Task, service: &Service) -> Option<String> {
+fn explain_if_single(task: &Task, service: &Service) -> Option<Problem> {
     let is_single = service.spec.kind().is_compose() && service.spec.mode.count() == Some(1);
     (is_single && !task.status.err.is_empty()).then(|| explain(task))
 }
 
 /// Why a service has no task of its current spec. `None` if its update may only be slow.
-fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<String> {
+fn explain_missing_tasks(service: &Service, snapshot: &Snapshot) -> Option<Problem> {
     if !snapshot.has_outdated(service) {
-        return Some("no node can run the service".to_owned());
+        return Some("no node can run the service".into());
     }
     let mut outdated = snapshot.outdated.iter().filter(|task| task.service_id == service.id);
     let task = outdated.find(|task| !task.status.err.is_empty())?;

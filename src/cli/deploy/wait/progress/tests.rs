@@ -36,7 +36,7 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
         }
         progress.step(second.parse::<u64>().unwrap() * 1_000, &service, &snapshot);
         match (&progress.failure, progress.converged) {
-            (Some(failure), _) => failure.clone(),
+            (Some(failure), _) => failure.to_string(),
             (None, true) => "converged".to_owned(),
             (None, false) if progress.satisfies(Condition::Healthy) => "healthy".to_owned(),
             (None, false) if progress.satisfies(Condition::Started) => "started".to_owned(),
@@ -127,6 +127,6 @@ fn an_update_without_new_tasks_fails_with_the_error_of_an_old_one() {
             assert_eq!(progress.failure, None);
             progress.step(now, &Service::default(), &snapshot);
         }
-        assert_eq!(progress.failure.as_deref(), failure);
+        assert_eq!(progress.failure.map(|problem| problem.to_string()).as_deref(), failure);
     }
 }

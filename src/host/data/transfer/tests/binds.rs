@@ -2,9 +2,10 @@
 //! tests point at the disk of the node that acts.
 
 use std::os::unix::fs::{MetadataExt, symlink};
-use std::path::Path;
 
 use skep_base::id::NodeId;
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::service::{Mount, MountKind};
 use skep_model::volume_copy::{ClaimedCopy, Claims, Stamp};
 
@@ -15,7 +16,7 @@ use crate::data::version;
 /// Two nodes, of which the first has `file` on its disk.
 fn pair(test: &str, file: &str) -> [Node; 2] {
     let mut nodes = Node::pair(test);
-    let name = nodes[0].root.join("-link/data").display().to_string();
+    let name: DataName = nodes[0].root.join("-link/data").display().to_string().into();
     for node in &mut nodes {
         node.name.clone_from(&name);
         fs::create_dir_all(node.root.join("-data/node")).unwrap();
@@ -36,7 +37,7 @@ impl Node {
     }
 
     fn enter(&self) -> &Self {
-        let link = Path::new(&self.name).parent().unwrap();
+        let link = self.name.bind_path().unwrap().parent().unwrap();
         remove_tree(link).and_then(|()| symlink(self.disk(""), link)).unwrap();
         self
     }
@@ -69,7 +70,7 @@ impl Node {
 
     fn start(&self, task: TaskId, is_claimed: bool) -> Result<(), String> {
         let kind = MountKind::Bind {
-            source: self.name.clone(),
+            source: self.name.to_string(),
             propagation: <_>::default(),
             non_recursive: false,
         };
@@ -202,7 +203,8 @@ fn only_an_unused_superseded_copy_is_set_aside() {
         let stamp = Stamp { id: node.stamp().unwrap().id ^ id_change, generation: 0 };
         node.claim(ClaimedCopy { stamp, superseded_by: Some(inode), ..<_>::default() });
     };
-    let warnings = |node: &Node| node.store.volumes.set_superseded_aside(node).concat();
+    let warnings =
+        |node: &Node| Problem::join(node.store.volumes.set_superseded_aside(node), "").to_string();
     supersede(&node, 1, 0);
     assert_eq!(warnings(&node), "", "another copy");
     supersede(&node, 0, node.disk("data").metadata().unwrap().ino());
@@ -238,11 +240,12 @@ fn the_warning_about_an_outdated_copy_names_a_command_that_ends_it() {
         let stamp = node.stamp().unwrap();
         node.claim(ClaimedCopy { stamp, superseded_by: Some(0), ..<_>::default() });
         node.is_running = true;
-        let warning = node.store.volumes.set_superseded_aside(&node).concat();
-        let command = warning.split('\'').nth(1).expect(&warning);
+        let warning = node.store.volumes.set_superseded_aside(&node).remove(0);
+        assert_eq!(warning.names, [node.name.as_str()]);
+        let command = warning.commands().next().unwrap();
         let status = std::process::Command::new("sh").args(["-c", command]).status().unwrap();
         assert!(status.success(), "{warning}");
-        assert_eq!(node.store.volumes.set_superseded_aside(&node), [""; 0]);
+        assert_eq!(node.store.volumes.set_superseded_aside(&node), []);
         assert!(node.listing()[0].ends_with("=one"), "the files stay");
     }
 }

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use skep_base::encoding::wire::{self, Kind};
 use skep_base::id::{ClusterId, TaskId};
+use skep_model::data_name::DataName;
 use skep_model::service::Labels;
-use skep_model::volume::is_bind;
 use skep_os::tree::remove_tree;
 use skep_transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
 
@@ -30,7 +30,7 @@ struct Node {
     store: DataStore,
     is_running: bool,
     /// The volume or bind source that moves.
-    name: String,
+    name: DataName,
 }
 
 impl Tasks for Node {
@@ -46,15 +46,15 @@ impl Tasks for Node {
         self.volume_users()
     }
 
-    fn mounting(&self, _data: &[String], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
+    fn mounting(&self, _data: &[DataName], _counted: Mounts) -> Result<Vec<TaskId>, DataError> {
         Ok(Vec::from_iter(self.is_running.then_some(OLD_TASK)))
     }
 
-    fn while_paused(&self, _data: &[String], _work: &mut dyn FnMut()) -> Result<(), String> {
+    fn while_paused(&self, _data: &[DataName], _work: &mut dyn FnMut()) -> Result<(), String> {
         unreachable!("a move pauses no task")
     }
 
-    fn running_with(&self, _volume: &str) -> Result<Option<TaskId>, DataError> {
+    fn running_with(&self, _volume: &DataName) -> Result<Option<TaskId>, DataError> {
         Ok(self.is_running.then_some(OLD_TASK))
     }
 }
@@ -75,7 +75,7 @@ impl Node {
                 store: DataStore::new(Volumes::for_test(root.clone())),
                 root,
                 is_running: false,
-                name: "db".to_owned(),
+                name: "db".into(),
             }
         });
         nodes[0].create(&Labels::from([("tier".into(), "gold".into())]));
@@ -84,7 +84,7 @@ impl Node {
     }
 
     fn create(&self, labels: &Labels) {
-        self.store.volumes.create("db", labels, &Labels::new()).unwrap();
+        self.store.volumes.create(&"db".into(), labels, &Labels::new()).unwrap();
     }
 
     fn write(&self, text: &str) {
@@ -108,7 +108,7 @@ impl Node {
         self.store
             .volumes
             .transfers
-            .admit_task(task, &["db".to_owned()])
+            .admit_task(task, &["db".into()])
             .map_err(|err| err.is_temporary())
     }
 
@@ -116,7 +116,7 @@ impl Node {
     fn open<T>(&self, id: u64, operation: Operation, work: impl FnOnce(&UnixStream) -> T) -> T {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let request = Message::Request(Request { id, volume: self.name.clone(), operation });
-        write_frame(&mut &ours, &request, if is_bind(&self.name) { WITH_ROUNDS } else { &[] })
+        write_frame(&mut &ours, &request, if self.name.is_bind() { WITH_ROUNDS } else { &[] })
             .unwrap();
         std::thread::scope(|scope| {
             scope.spawn(move || self.store.serve_transfer(&theirs, CLUSTER, self));
@@ -167,7 +167,7 @@ fn assert_refused(result: Result<(), String>, expected: &str) {
 #[test]
 fn every_step_survives_a_restart_and_a_repetition() {
     let [mut source, mut target] = Node::pair("steps");
-    let original = source.store.volumes.get("db").unwrap();
+    let original = source.store.volumes.get(&"db".into()).unwrap();
     source.is_running = true;
     copy(&source, &target, 5, false).unwrap();
     target.restart();
@@ -195,9 +195,9 @@ fn every_step_survives_a_restart_and_a_repetition() {
         source.restart();
         target.restart();
     }
-    let moved = target.store.volumes.get("db").unwrap();
+    let moved = target.store.volumes.get(&"db".into()).unwrap();
     assert_eq!((moved.labels, moved.created), (original.labels, original.created));
-    assert_eq!((target.read().as_str(), source.store.volumes.get("db")), ("two", None));
+    assert_eq!((target.read().as_str(), source.store.volumes.get(&"db".into())), ("two", None));
     assert_eq!((source.admits(OLD_TASK), target.admits(NEW_TASK)), (Err(false), Ok(())));
     assert_refused(target.request(5, Operation::Abort), "already complete");
 
@@ -216,8 +216,9 @@ fn every_step_survives_a_restart_and_a_repetition() {
 fn a_failed_move_leaves_the_source_usable() {
     let [source, target] = Node::pair("failed");
     copy(&source, &target, 1, true).unwrap();
-    let is_removable =
-        || source.store.volumes.transfers.check_not_frozen("db").map_err(|err| err.full_text());
+    let is_removable = || {
+        source.store.volumes.transfers.check_not_frozen(&"db".into()).map_err(|err| err.full_text())
+    };
     assert_refused(is_removable(), "use --force");
     for node in [&source, &target, &target] {
         node.request(1, Operation::Abort).unwrap();
@@ -234,7 +235,7 @@ fn a_failed_move_leaves_the_source_usable() {
     assert_refused(source.request(2, Operation::RemoveSource), "the volume was kept");
     copy(&source, &target, 2, true).unwrap();
     assert_eq!(fs::read(target.staging().join("_data/file")).unwrap(), b"two");
-    target.store.moves.remove_staging_copy("db").unwrap();
+    target.store.moves.remove_staging_copy(&"db".into()).unwrap();
     assert_refused(target.request(2, Operation::Publish), "no verified copy");
 
     target.create(&Labels::new());
@@ -242,10 +243,10 @@ fn a_failed_move_leaves_the_source_usable() {
     assert_refused(copy(&source, &target, 3, false), "already exists and is not empty");
     assert_eq!((source.read().as_str(), target.read().as_str()), ("two", "other data"));
 
-    source.store.volumes.remove("db", &FakeTasks::default()).unwrap();
+    source.store.volumes.remove(&"db".into(), &FakeTasks::default()).unwrap();
     assert_refused(copy(&source, &target, 4, false), "no such volume");
     let options = [("type", "tmpfs"), ("device", "tmpfs")].map(|(k, v)| (k.into(), v.into()));
-    source.store.volumes.create("db", &Labels::new(), &options.into()).unwrap();
+    source.store.volumes.create(&"db".into(), &Labels::new(), &options.into()).unwrap();
     assert_refused(copy(&source, &target, 4, false), "driver options");
 }
 
@@ -267,7 +268,7 @@ fn a_request_replaces_a_stalled_one() {
     source.open(1, Operation::Send { is_final: true }, |mut stalled| {
         assert!(matches!(FrameReader::new(&mut stalled).read(), Ok(Message::Offer(_))));
         assert_eq!(source.admits(NEW_TASK), Err(true), "no task starts during the final pass");
-        let removed = source.store.volumes.remove("db", &FakeTasks::default());
+        let removed = source.store.volumes.remove(&"db".into(), &FakeTasks::default());
         assert_refused(removed.map(drop).map_err(|err| err.full_text()), "in use by a move");
         copy(&source, &target, 1, true).unwrap();
         assert!(FrameReader::new(&mut stalled).read().is_err());
@@ -281,7 +282,7 @@ fn only_abandoned_incomplete_copies_expire() {
     let backdate = || {
         let mut table = transfers.lock();
         let state = table.states["db"].clone().backdated();
-        table.states.insert("db".to_owned(), state);
+        table.states.insert("db".into(), state);
     };
     copy(&source, &target, 9, false).unwrap();
     assert!(transfers.expire() && target.staging().exists());
@@ -318,7 +319,7 @@ fn the_state_has_golden_bytes() {
 fn a_target_reports_the_moved_copy_from_its_final_pass_until_its_removal() {
     let [source, mut target] = Node::pair("report");
     let reported = |node: &Node| Vec::from_iter(node.store.moves.moved_copies());
-    let expected = [("db".to_owned(), skep_model::volume_copy::Stamp::of_move(5, "db").id)];
+    let expected = [("db".into(), skep_model::volume_copy::Stamp::of_move(5, &"db".into()).id)];
     copy(&source, &target, 5, false).unwrap();
     assert_eq!(reported(&target), []);
     copy(&source, &target, 5, true).unwrap();

@@ -7,6 +7,7 @@ use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;
 use skep_model::cluster::Cluster;
+use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
 use skep_model::label;
@@ -18,7 +19,7 @@ use skep_model::service::{
 };
 use skep_model::status::Hold;
 use skep_model::task::{Task, TaskState};
-use skep_model::volume::{NodeVolume, is_bind};
+use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::Stamp;
 
 use crate::data::deploy::{Planner, Statuses};
@@ -96,7 +97,9 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
             ["prefers", name] => label::PREFERRED_NODE.set(&mut spec.labels, node(name).id),
             ["pin", name] => label::PINNED_NODE.set(&mut spec.labels, node(name).id),
             [source, ref rest @ ..] => {
-                context.relative_paths.extend(source.strip_prefix('.').map(|it| format!("/p{it}")));
+                context
+                    .relative_paths
+                    .extend(source.strip_prefix('.').map(|it| DataName::new(format!("/p{it}"))));
                 container.mounts.push(mount(name, source, rest));
             }
             [] => unreachable!("a split has one part"),
@@ -253,15 +256,17 @@ impl World {
             "image" if !owners.is_empty() => record.follow_report(&holder, Some(&copy)),
             _ => {}
         }
-        if let Some((node, _)) = self.node(host).filter(|_| !is_bind(name) || kind == "stamped") {
+        if let Some((node, _)) =
+            self.node(host).filter(|_| !copy.name.is_bind() || kind == "stamped")
+        {
             Arc::make_mut(node).description.volumes.get_or_insert_default().push(copy);
         }
     }
 
-    fn inspect(&self, name: &str) -> Statuses {
+    fn inspect(&self, name: &DataName) -> Statuses {
         let ready = self.view.nodes.iter().filter(|it| it.1 == NodeState::Ready);
         let mut statuses: Statuses = ready.map(|it| (it.0.id, DataStatus::default())).collect();
-        statuses.extend(self.statuses.get(name).cloned().unwrap_or_default());
+        statuses.extend(self.statuses.get(name.as_str()).cloned().unwrap_or_default());
         statuses
     }
 }
@@ -289,7 +294,7 @@ pub(super) fn deploy(file: &str, facts: &str) -> Outcome {
         external_volumes: vec!["ext".into()],
         ..DeployContext::default()
     };
-    let inspect = |name: &str, _| world.inspect(name);
+    let inspect = |name: &DataName, _| world.inspect(name);
     Catalog::with_view(&world.view, |catalog| {
         let planner = Planner::new(catalog, node("here").id, world.unmerged.clone(), &inspect);
         if facts.starts_with("update") {

@@ -1,5 +1,6 @@
 //! Labels, claims, pins, refusals and warnings for small stacks on the nodes `here`, `n2` and `n3`.
 
+use skep_model::data_name::DataName;
 use skep_model::label;
 use skep_model::local_data::DataLabels;
 
@@ -17,6 +18,20 @@ impl Outcome {
         };
         assert!(matches, "{case}: expected {expected:?}, found {:?}", self.messages);
     }
+}
+
+#[test]
+fn a_refusal_records_its_remedy_and_its_names() {
+    let plan = deploy("a v w", "claim v n2 a, claim w n3 a").plan;
+    let service = &plan.services[0];
+    let problem = service.details.of(&service.errors[0]);
+    assert_eq!(
+        problem.cause,
+        "volume \"v\" is on n2 and volume \"w\" on n3, but they must be on one node"
+    );
+    assert_eq!(problem.names, ["v", "w"]);
+    assert_eq!(Vec::from_iter(problem.commands()), ["skep volume move v n3"]);
+    assert!(problem.remedy[0].is_pasteable);
 }
 
 #[test]
@@ -43,8 +58,7 @@ fn labels_declare_binds_and_groups() {
         ("a mem, b mem, c nfs, d nfs", "", "|mem|, |mem|, ||, ||"),
     ] {
         let describe = |DataLabels { binds, group, constraints }| {
-            [binds, group, constraints]
-                .map(|it| it.join(" "))
+            [DataName::join(&binds, " "), DataName::join(&group, " "), constraints.join(" ")]
                 .join("|")
                 .replace("node.hostname", "only")
         };
@@ -418,7 +432,8 @@ fn replicas_under_compose_share_one_copy() {
 #[test]
 fn a_skipped_service_claims_its_binds_only_for_its_group() {
     let claims = deploy("a v, b v ./b:/b skipped, c ./c skipped", "").plan.claims;
-    let claims: Vec<_> = claims.iter().map(|it| (&*it.path, node_name(&it.node_id))).collect();
+    let claims: Vec<_> =
+        claims.iter().map(|it| (it.path.as_str(), node_name(&it.node_id))).collect();
     assert_eq!(claims, [("/p/b", "here")]);
 }
 
