@@ -14,13 +14,14 @@
 //! messages follow a regular file until they cover its size. The source responds to each `Differs`,
 //! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
 //! The name of a [`FailureKind`](skep_model::standby::FailureKind) follows `Failed`. Older releases
-//! neither send nor read it. A frame has no feature level, so both messages have only the text of a
-//! problem.
+//! neither send nor read it. A `Problem` frame may follow either message in the same write. Older
+//! releases stop reading before it.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use serde::{Deserialize, Serialize};
 use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Point;
 use skep_model::service::Labels;
 use skep_model::standby::{NodeRequest, Round};
@@ -171,6 +172,8 @@ pub enum Message {
     Point(Point),
     /// Frames of changes follow as one deflate stream. Only a compact undo log has it.
     Compressed,
+    /// The fields of the text in the preceding `Busy` or `Failed`.
+    Problem(Problem),
 }
 
 /// Writes a message and the bytes that follow it.
@@ -211,6 +214,14 @@ impl<'a> FrameReader<'a> {
             .map_err(|error| PassError::protocol(&format!("an invalid message: {error}")))?;
         self.data_start = length - data.len();
         Ok(message)
+    }
+
+    /// The problem whose `text` the last message had. Never waits for a node that sends no fields.
+    pub fn read_problem(&mut self, text: &str) -> Problem {
+        match (!self.is_drained()).then(|| self.read()) {
+            Some(Ok(Message::Problem(fields))) => Problem::from_text(text, [&fields]),
+            _ => Problem::new(text),
+        }
     }
 
     /// The bytes that followed the last message.

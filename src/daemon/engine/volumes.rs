@@ -151,7 +151,7 @@ impl<'a> VolumeData<'a> {
         self.store
             .standbys()
             .change_detached(name, action, self.runtime)
-            .map_err(|error| conflict(Problem::from_error(&error)))
+            .map_err(|error| conflict(error.problem()))
     }
 
     pub fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
@@ -176,7 +176,7 @@ impl<'a> VolumeData<'a> {
         self.store
             .standbys()
             .restore_into(name, point, new, allows_damage)
-            .map_err(|error| conflict(Problem::from_error(&error)))
+            .map_err(|error| conflict(error.problem()))
     }
 
     /// Returns whether the import created the volume, or why the archive cannot be extracted.

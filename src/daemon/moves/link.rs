@@ -48,7 +48,7 @@ impl Links {
             return run(self
                 .rpc
                 .open_volume_transfer(node)
-                .map_err(|it| failure(node, Err(it), &[]))?);
+                .map_err(|error| failure_from_error(node, error))?);
         }
         let (ours, theirs) = UnixStream::pair().map_err(lost)?;
         std::thread::scope(|scope| {
@@ -65,25 +65,37 @@ impl Links {
             let mut reader = FrameReader::new(&mut socket);
             match reader.read() {
                 Ok(Message::Done) => Ok(()),
-                other => Err(failure(node, other, reader.data())),
+                other => Err(failure(node, other, &mut reader)),
             }
         })
     }
 }
 
-/// The failure that a node's last message, or the lack of one, stands for. `data` has followed that
-/// message.
-pub(super) fn failure(node: NodeId, response: Result<Message, PassError>, data: &[u8]) -> Failure {
-    let sent = str::from_utf8(data).ok().and_then(FailureKind::from_name);
-    let refused = |kind, text| Failure::Refused(node, kind, text);
+/// The failure that a node's last message, or the lack of one, stands for. `reader` has just read it.
+pub(super) fn failure(
+    node: NodeId,
+    response: Result<Message, PassError>,
+    reader: &mut FrameReader<'_>,
+) -> Failure {
     match response {
-        Ok(Message::Busy(text)) => Failure::Unavailable(node, text.into()),
-        Err(PassError::Busy(problem)) => Failure::Unavailable(node, problem),
-        Ok(Message::Failed(text)) => refused(FailureKind::decode(sent, &text), text.into()),
-        Ok(_) => refused(FailureKind::Other, "it sent an unexpected response".into()),
-        Err(PassError::Failed(text)) => refused(FailureKind::Other, text),
-        Err(PassError::FailedWith(kind, text)) => refused(kind, text),
-        Err(PassError::Connection(_)) => Failure::Disconnected(node),
+        Ok(Message::Busy(text)) => Failure::Unavailable(node, reader.read_problem(&text)),
+        Ok(Message::Failed(text)) => {
+            let sent = str::from_utf8(reader.data()).ok().and_then(FailureKind::from_name);
+            Failure::Refused(node, FailureKind::decode(sent, &text), reader.read_problem(&text))
+        }
+        Ok(_) => {
+            Failure::Refused(node, FailureKind::Other, "it sent an unexpected response".into())
+        }
+        Err(error) => failure_from_error(node, error),
+    }
+}
+
+fn failure_from_error(node: NodeId, error: PassError) -> Failure {
+    match error {
+        PassError::Busy(problem) => Failure::Unavailable(node, problem),
+        PassError::Failed(problem) => Failure::Refused(node, FailureKind::Other, problem),
+        PassError::FailedWith(kind, problem) => Failure::Refused(node, kind, problem),
+        PassError::Connection(_) => Failure::Disconnected(node),
     }
 }
 
@@ -100,4 +112,39 @@ pub(crate) fn serve(host: &Host, cluster: ClusterId, socket: &UnixStream) {
     };
     let event = Event::new(Kind::Volume, Scope::Local, action, request.volume.as_str());
     host.event_log.publish([event.with("driver", "local")]);
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_model::problem::Problem;
+
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_its_fields_if_the_node_sends_them() {
+        let node = NodeId::new(2);
+        let problem = Problem::new("db is newer").about("db").run("run", "skep volume promote db");
+        for has_fields in [true, false] {
+            let mut frames = Vec::new();
+            let kind = FailureKind::OlderSource;
+            write_frame(
+                &mut frames,
+                &Message::Failed(problem.to_string()),
+                kind.as_str().as_bytes(),
+            )
+            .unwrap();
+            if has_fields {
+                write_frame(&mut frames, &Message::Problem(problem.clone()), &[]).unwrap();
+            }
+            // The node's end stays open, so waiting for another frame would hang.
+            let (mut leader_end, mut node_end) = UnixStream::pair().unwrap();
+            std::io::Write::write_all(&mut node_end, &frames).unwrap();
+
+            let mut reader = FrameReader::new(&mut leader_end);
+            let last = reader.read();
+            let expected =
+                if has_fields { problem.clone() } else { Problem::new(problem.to_string()) };
+            assert_eq!(failure(node, last, &mut reader), Failure::Refused(node, kind, expected));
+        }
+    }
 }

@@ -90,7 +90,7 @@ fn forward(
             last @ (Ok(Message::Busy(_) | Message::Failed(_) | Message::Request(_)) | Err(_)) => {
                 // Flushing could block on a node that is waiting for its disk.
                 drop(output.into_parts());
-                return Err(failure(node, last, reader.data()));
+                return Err(failure(node, last, &mut reader));
             }
             Ok(message) => message,
         };

@@ -44,7 +44,7 @@ impl DataStore {
     }
 }
 
-/// Sends the last message of a request. `Busy` makes the leader retry. `Failed` does not, and has
+/// Sends the result of a request. `Busy` makes the leader retry. `Failed` does not, and has
 /// the kind of the failure as its data.
 fn respond(channel: &mut Channel<'_>, error: Option<&PassError>) -> Result<(), PassError> {
     let (message, kind) = match error {
@@ -60,5 +60,8 @@ fn respond(channel: &mut Channel<'_>, error: Option<&PassError>) -> Result<(), P
         }
     };
     channel.send_data(&message, kind.as_bytes())?;
+    if let Some(problem) = error.map(PassError::problem).filter(|problem| problem.has_fields()) {
+        channel.send(&Message::Problem(problem))?;
+    }
     channel.flush()
 }

@@ -33,6 +33,7 @@ use skep_model::node::NodeDescription;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
 use skep_model::security::registry_auth::RegistryAuth;
+use skep_model::service::Mount;
 use skep_model::service::RestartCondition;
 use skep_os::clock::Clock;
 use skep_os::disk::layout::DataRoot;
@@ -286,7 +287,12 @@ impl ActionRunner {
             join_thread(redirected)?;
             opened.map_or(Ok(Ok(())), join_thread)?.map_err(network_error)?;
             join_thread(recorded)?.map_err(|err| StepError::host(error_chain::format(&err)))?;
-            created.map(|()| None).map_err(StepError::starting)
+            created.map(|()| None).map_err(|error| {
+                // runc's message may name a bind source.
+                let binds = prepare.container.mounts.iter().filter_map(Mount::host_path);
+                let error = StepError::starting(error);
+                StepError { err: error.err.about_all(binds), ..error }
+            })
         })?;
         drop(lease);
         // The host's files may have changed before the task had a record.
