@@ -126,8 +126,8 @@ impl RequestError {
 const CANNOT_RESTORE: &str = "cannot restore this backup: ";
 
 fn has_leader() -> Problem {
-    Problem::new("the swarm has a leader, or enough managers to elect one, so nothing was changed.")
-        .separated_by(" ")
+    Problem::new("the swarm has a leader, or enough managers to elect one, so nothing was changed")
+        .separated_by(". ")
         .mention("To use a standby, run", "skep volume promote")
         .advise(" on a manager")
 }

@@ -165,9 +165,9 @@ impl Mismatch {
             Self::Unconfirmed => Problem::new(format!(
                 "{name:?} has a standby that may have taken over, so {node} waits for a leader. \
                  The only manager waits up to a minute, and one of two for the standby's \
-                 --start-alone-after, by default 5m in a project."
+                 --start-alone-after, by default 5m in a project"
             ))
-            .separated_by(" ")
+            .separated_by(". ")
             .mention("If the other managers are lost, run", "skep takeover")
             .advise(" on the remaining one"),
             Self::Outdated => Problem::new(format!(

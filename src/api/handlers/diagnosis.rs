@@ -32,16 +32,16 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
     let local = match engine.swarm() {
         SwarmState::Active { node, manager: true, .. } => node,
         SwarmState::Active { .. } => {
-            let problem = Problem::new("This node is a worker.")
-                .separated_by(" ")
+            let problem = Problem::new("This node is a worker")
+                .separated_by(". ")
                 .mention("Run", "skep check --cluster")
                 .mention(" on a manager;", "skep info")
                 .advise(" lists the managers and this node's warnings.");
             return Err(ApiError::new(503, problem));
         }
         SwarmState::Inactive => {
-            let problem = Problem::new("This node is not part of a swarm.")
-                .separated_by(" ")
+            let problem = Problem::new("This node is not part of a swarm")
+                .separated_by(". ")
                 .mention("Run", "skep check")
                 .mention(" to check this host, then", "skep init")
                 .mention(" or", "skep join")

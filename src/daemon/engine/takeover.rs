@@ -175,9 +175,17 @@ pub(super) fn probe_without_managers(
     let presence = probe(store, local)?;
     let manager = store.nodes().find(|it| presence.get(&it.id) >= Some(&Presence::Manager));
     manager.map_or(Ok(presence), |node| {
-        let cause = format!("manager {} of this swarm still runs at {}, and a restore would discard its newer state.", node.display_name(), stored_address(node));
-let problem = Problem::new(cause).separated_by(" ").mention("If it has no quorum, run", "skep takeover").advise(format!(" on it{hint}"));
-Err(RequestError::Invalid(problem))
+        let cause = format!(
+            "manager {} of this swarm still runs at {}, and a restore would discard its newer \
+             state",
+            node.display_name(),
+            stored_address(node)
+        );
+        let problem = Problem::new(cause)
+            .separated_by(". ")
+            .mention("If it has no quorum, run", "skep takeover")
+            .advise(format!(" on it{hint}"));
+        Err(RequestError::Invalid(problem))
     })
 }
 

@@ -79,10 +79,10 @@ async fn check_advertised_address(issued: &JoinCredentials) -> Result<(), Proble
     let cause = format!(
         "the leader responds at {reached}, but tells its nodes to use {advertised}, where this node \
          cannot reach it: {reason}. This node has not joined. Each manager must advertise an address \
-         that all nodes can reach."
+         that all nodes can reach"
     );
     Err(Problem::new(cause)
-        .separated_by(" ")
+        .separated_by(". ")
         .advise(format!("If the swarm has one manager and all its other nodes can reach {reached}"))
         .mention(", run", format!("skep init --force-new-cluster --advertise-addr {reached}"))
         .advise(" on it, which keeps all services, and join again")

@@ -14,6 +14,7 @@ use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
 use nix::sys::stat::{fstat, fstatat};
 use rustix::fs::{Advice, Dir, fadvise};
 use skep_base::collections::BTreeMap;
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Size, Summary};
 
 use super::blocks::{self, Content};
@@ -68,7 +69,7 @@ enum Stop {
     Sink(#[from] PassError),
     #[error(
         "differs from its copy although it was not modified, so one of the two disks may be \
-         failing: if the original is intact, touch it; otherwise use the copy"
+         failing"
     )]
     Corrupt,
 }
@@ -123,7 +124,8 @@ pub(super) fn scan(
         Err(Stop::Read(error)) => Some(PassError::file("read", &path, &error)),
         Err(corrupt @ Stop::Corrupt) => Some(PassError::FailedWith(
             FailureKind::ContentMismatch,
-            format!("{path:?} {corrupt}").into(),
+            Problem::new(format!("{path:?} {corrupt}"))
+                .advise("if the original is intact, touch it; otherwise use the copy"),
         )),
     };
     sink.write(Change::EndOfPass, &[])?;
