@@ -39,13 +39,10 @@ impl Names {
         for text in [&mut fields.cause].into_iter().chain(words) {
             let lines = text.split('\n').enumerate().map(|(number, line)| {
                 let is_indented = number > 0 && line.starts_with(' ');
-                // The text of an older node may have a command that no field marks.
-                let may_have_command = line.contains("'skep ");
-                if is_indented || may_have_command {
-                    line.to_owned()
-                } else {
-                    self.replace(line, &fields.names)
-                }
+                // Quoted text may be a command that no field marks, as in a message of an older node.
+                let unchanged = if is_indented { Some(0) } else { line.find(" '") };
+                let (words, rest) = line.split_at(unchanged.unwrap_or(line.len()));
+                self.replace(words, &fields.names) + rest
             });
             *text = Vec::from_iter(lines).join("\n");
         }
@@ -274,9 +271,13 @@ mod tests {
     }
 
     #[test]
-    fn a_command_in_the_text_of_an_older_node_stays_valid() {
-        let text = "node pi2: shop_data is newer: run 'skep volume promote shop_data'";
-        assert_eq!(in_shop(Problem::new(text).about("shop_data")), text);
+    fn a_command_that_no_field_marks_stays_valid() {
+        for (text, expected) in [
+            ("shop_db is newer: run 'skep a shop_db'", "db is newer: run 'skep a shop_db'"),
+            ("/srv/shop/a: run 'mount /srv/shop/a'", "./a: run 'mount /srv/shop/a'"),
+        ] {
+            assert_eq!(in_shop(Problem::new(text).about_all(["shop_db", "/srv/shop/a"])), expected);
+        }
     }
 
     #[test]
