@@ -33,7 +33,7 @@ impl Verdict {
 
     /// As [`Self::check_remedy`], for a problem from a daemon. An older one sends only the text.
     fn check_reported(self, problem: &Problem) {
-        if problem.has_fields() {
+        if !problem.remedy.is_empty() {
             self.check_remedy(problem);
         }
     }
