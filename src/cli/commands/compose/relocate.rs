@@ -311,10 +311,11 @@ fn wait_for_restart(
         match new_tasks.restart(&current, &tasks) {
             Restart::Started => Ok(Some(())),
             Restart::Failed(error) => Err(failure(error)),
-            Restart::Waiting if poller.is_expired() => {
+            Restart::Waiting(_) if !poller.is_expired() => Ok(None),
+            Restart::Waiting(obstacle) if obstacle.is_empty() => {
                 Err(failure("it has not started yet".into()))
             }
-            Restart::Waiting => Ok(None),
+            Restart::Waiting(obstacle) => Err(failure(obstacle)),
         }
     })
 }

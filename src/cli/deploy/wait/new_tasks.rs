@@ -22,7 +22,8 @@ const REPLACEMENTS_MAX: usize = 2;
 /// How far the restart of a service has come.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Restart {
-    Waiting,
+    /// With what keeps it from starting, which is empty if that is unknown.
+    Waiting(Problem),
     /// Its programs run or have completed, whatever their health.
     Started,
     /// Its tasks keep failing, last with this error.
@@ -54,7 +55,7 @@ impl NewTasks {
             Some(error) if !error.is_empty() && self.failed.len() >= REPLACEMENTS_MAX => {
                 Restart::Failed(error)
             }
-            _ => Restart::Waiting,
+            obstacle => Restart::Waiting(obstacle.unwrap_or_default()),
         }
     }
 
@@ -124,10 +125,10 @@ mod tests {
     fn a_restart_counts_failed_tasks_even_if_the_manager_deletes_them() {
         let service = Service::default();
         let mut new_tasks = NewTasks::default();
-        assert_eq!(new_tasks.restart(&service, &[]), Restart::Waiting);
+        assert_eq!(new_tasks.restart(&service, &[]), Restart::Waiting("".into()));
         let first = [task("a", TaskState::Rejected), task("b", TaskState::Preparing)];
-        assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting);
-        assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting);
+        assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting("error of a".into()));
+        assert_eq!(new_tasks.restart(&service, &first), Restart::Waiting("error of a".into()));
         let second = [task("b", TaskState::Rejected), task("c", TaskState::Preparing)];
         assert_eq!(new_tasks.restart(&service, &second), Restart::Failed("error of b".into()));
         let third = [task("b", TaskState::Rejected), task("c", TaskState::Starting)];
