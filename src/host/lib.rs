@@ -2,6 +2,16 @@
 //! connections to other nodes, and the installation.
 //!
 //! They make no cluster decisions. `skep_daemon` calls them with the outputs of `skep_logic`.
+//!
+//! | modules | purpose |
+//! |---|---|
+//! | `runtime` | runc, shims, mounts and the AppArmor profile |
+//! | `data` | volumes, bind sources, and the files of moves and standbys |
+//! | `images` | the image store; pulls from other nodes, mirrors and registries |
+//! | `net`, `netlink` | task namespaces, veth pairs, nftables rules and the direct path |
+//! | `dataplane`, `floating_ip` | starts the proxy and sends it routes; the ARP socket and the address |
+//! | `peers`, `pki`, `gossip`, `dns` | the RPC transport, certificates, chitchat, and the names of nodes |
+//! | `secrets`, `usage`, `install` | encryption at rest; resource usage; prerequisites, units and upgrades |
 
 #![allow(
     clippy::disallowed_methods,

@@ -1,7 +1,7 @@
 //! Compares durable proposals per second with etcd. Runs three members of each on this machine, on
 //! the same disk, with real sockets and fdatasync. See `tests/bench/proposals.sh`.
 //!
-//! A member runs the production manager and log (`skep_logic::manager`, `skep_os::disk`) in an event loop
+//! A member runs the production manager and log in an event loop
 //! like the daemon's, without TLS or the HTTP API. etcd also runs without TLS, and is measured
 //! through both gRPC and its JSON gateway.
 
