@@ -11,14 +11,16 @@ use skep_model::name::Name;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::Service;
+use skep_model::task::TaskState;
 use skep_model::volume::{Claim, ClaimCommand};
 use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::{Phase, VolumeMove};
 
 use super::{add_claim, claimable_data, identity};
-use crate::data::named_mounts;
+use crate::data::{mounted_names, named_mounts};
 use crate::orchestrator::transaction::Transaction;
 use crate::orchestrator::{moves, standby};
+use crate::restore_state::hold_reason;
 use crate::scheduler::constraint::satisfies_constraints;
 use crate::volume_record::VolumeRecord;
 
@@ -271,7 +273,21 @@ fn finish(
     *tx.data.edit(name) = record;
     tx.data.outrank_copies(name);
     identity::update_record(tx, name);
+    end_restarts(tx, name, given_up);
     if let Some(current) = aborted {
         moves::abort_released(tx, current);
+    }
+}
+
+/// Stops the ended tasks of held services on copies that are given up. The orchestrator would leave
+/// them, and a disconnected worker would restart them without the data.
+fn end_restarts(tx: &mut Transaction<'_>, name: &DataName, given_up: &BTreeSet<NodeId>) {
+    let store = tx.store;
+    for task in given_up.iter().flat_map(|node| store.tasks_of_node(*node)) {
+        let is_held = tx.service_of(task).is_some_and(|service| hold_reason(service).is_some());
+        let may_restart = task.status.state.is_terminal() && task.should_run();
+        if is_held && may_restart && mounted_names(task).any(|mounted| mounted.overlaps(name)) {
+            tx.set_desired(task.id, TaskState::Shutdown);
+        }
     }
 }
