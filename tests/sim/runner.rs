@@ -115,6 +115,8 @@ const EXCEPTION_PLANS: &[&str] = &[
     "swarm_accidents SEED=8800433",
     // Another manager deploys again before the first task's node has reported its image volume.
     "swarm_accidents SEED=8800479 FAULTS=",
+    // A drain crosses the start of the first task with an image volume.
+    "swarm_accidents SEED=1773 FAULTS=",
     // A removed member waits for its reads to time out.
     "raft_churn SEED=660207",
 ];

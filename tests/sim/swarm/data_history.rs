@@ -14,6 +14,8 @@
 //! - A disk image with the same copy, if there was no move, import or release since it was taken.
 //!   Its content becomes the current data. So does that of an image with a generation which the
 //!   store has lost, because that looks like an import after a backup.
+//! - The first write to new data, if the leader had ordered its task to stop before the container
+//!   started. Such a task never receives traffic, and its copy stays on the node.
 //! - The last tasks of a node that starts from an old image, or whose copy was released, until
 //!   [`STOP_BOUND`] after the node reaches the leader.
 //! - A store that has lost changes of the volume's claims, until [`STOP_BOUND`] after it has merged
@@ -150,7 +152,11 @@ impl World {
                  {name} has {newer:?}"
             );
         }
+        let is_withdrawn = self.reference.store.task(id).is_some_and(|task| !task.should_run());
         let history = self.history_of(name);
+        if is_withdrawn && history.current.is_none() && copy.content.len() == 1 {
+            return self.count("first starts after the order to stop");
+        }
         let covers = |exemption: &Exemption| {
             exemption.tasks.as_ref().is_none_or(|tasks| is_successor || tasks.contains(&id))
         };
