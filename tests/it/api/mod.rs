@@ -6,6 +6,7 @@
 
 mod access;
 mod docker;
+mod errors;
 mod events;
 mod fake_engine;
 mod http_server;
