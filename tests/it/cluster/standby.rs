@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use skep_model::task::{LEASE, LEASE_MARGIN};
 
-use super::volume_moves::{assert_fails, file, run, wait_for_writer, writer_on_a_worker};
+use super::volume_moves::{assert_fails, file, run, try_run, wait_for_writer, writer_on_a_worker};
 use super::{Cluster, task_nodes};
 use crate::backup::{path_in, with_passphrase};
 use crate::crash_recovery::power_cut;
@@ -381,4 +381,24 @@ fn a_restore_creates_deleted_binds_and_leaves_a_newer_member_alone() {
     let restored = run(manager, &format!("volume restore -f --at {point} {db}"));
     assert!(restored.err.contains("stays as it is"), "{restored:?}");
     assert_eq!(files.map(|it| fs::read_to_string(it).unwrap()), ["kept"; 3]);
+}
+
+#[test]
+fn a_promotion_notices_a_deleted_bind_before_the_next_round() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let manager = &cluster.nodes[0];
+    let path = |name: &str| manager.dir.join("app").join(name).display().to_string();
+    let (db, compose) = (path("db"), format!("compose -f {}", path("compose.yaml")));
+    fs::create_dir_all(&db).unwrap();
+    fs::write(path("db/row"), "kept").unwrap();
+    let services = "services: {db: {image: skep/hello, volumes: [./db:/db]}}";
+    fs::write(path("compose.yaml"), services).unwrap();
+    run(manager, &format!("{compose} up -d"));
+    run(manager, &format!("volume standby add --interval 1h --max-pause 20s {db}"));
+    run(manager, &format!("{compose} stop"));
+
+    fs::remove_dir_all(&db).unwrap();
+    // The question offers the copy. A switchover would fail.
+    let question = try_run(manager, &format!("volume promote {db}")).out;
+    assert!(question.contains("Newer writes will be lost"), "{question}");
 }

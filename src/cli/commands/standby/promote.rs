@@ -10,6 +10,7 @@ use skep_model::standby::FailureKind;
 
 use super::{PATH, age, ask, fetch, find, names, normalize, switchover, watch};
 use crate::args::standby::Promote;
+use crate::client::{Client, data};
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::output::architecture;
@@ -88,17 +89,12 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
     }
     let allow_damaged = args.allow_damaged;
     let is_damaged = !may_lose_writes(standby.problem_kind(), allow_damaged);
-    let warning = |cause: &str| {
-        format!(
-            "WARNING! Newer writes will be lost unless a last round succeeds: {}.\nIf {from} is only \
-             cut off, switch it off, because its services may still be running.\n\
-             The restore points are deleted.",
-            escape::single_line(cause)
-        )
-    };
+    let warning = |cause: &str| loss_warning(cause, from);
     // The user may have repaired the file since the last round.
     let accepted = Loss::Accepted { allow_damaged };
-    let mut loss = if standby.can_copy || is_damaged { Loss::Refused } else { accepted };
+    let missing = standby.can_copy.then(|| missing_data(&standby, &ctx.client)).flatten();
+    let can_copy = standby.can_copy && missing.is_none();
+    let mut loss = if can_copy || is_damaged { Loss::Refused } else { accepted };
     let effect = if loss == Loss::Refused {
         switchover::describe(&standby, &ctx.client)?
     } else if standby.problem_kind() == FailureKind::OlderSource {
@@ -107,7 +103,7 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
              written to them since.\nThe restore points are deleted."
         )
     } else {
-        warning(&standby.problem)
+        warning(missing.as_ref().unwrap_or(&standby.problem))
     };
     let age = standby
         .age
@@ -143,6 +139,25 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
     }
     switchover::finish(&standby, loss == Loss::Refused, ctx)?;
     ctx.print_line(name.as_str())
+}
+
+fn loss_warning(cause: &str, holder: &str) -> String {
+    format!(
+        "WARNING! Newer writes will be lost unless a last round succeeds: {}.\nIf {holder} is only \
+         cut off, switch it off, because its services may still be running.\n\
+         The restore points are deleted.",
+        escape::single_line(cause)
+    )
+}
+
+/// Names data that the holder no longer has. The leader learns that only from the next round.
+fn missing_data(standby: &Standby, client: &Client) -> Option<String> {
+    let holder: Node = client.get(&format!("/nodes/{}", standby.holder_id)).ok()?;
+    let statuses = data::inspect(client, &[holder], &standby.data, false);
+    let (name, _) = statuses
+        .iter()
+        .find(|(_, by_node)| by_node.values().flatten().any(|status| !status.exists))?;
+    Some(format!("{} is no longer on {}", name.describe(), standby.holder_name))
 }
 
 /// Waits while the old holder of a switchover turns its files into the copy, unless that stalls.
