@@ -49,7 +49,7 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
                 "",
             );
         }
-        match remedies::of_standby(it, &members) {
+        match remedies::of_standby(it, &members, cluster.has_quorum) {
             Some(remedies::Alarm { text, remedy }) => {
                 let text = format!("{subject}: {text}");
                 findings.add_named("standbys", Failed, it.name.as_str(), &text, remedy);

@@ -43,7 +43,11 @@ pub(super) struct Alarm {
 }
 
 /// `None` if the standby needs no attention.
-pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm> {
+pub(super) fn of_standby(
+    standby: &Standby,
+    members: &[&Member],
+    has_quorum: bool,
+) -> Option<Alarm> {
     let mut text = standby.warning()?;
     let (holder, node, name) = (&standby.holder_name, &standby.node_name, standby.name.argument());
     let is_up = |id: &str| members.iter().any(|it| it.id == id && !it.is_down);
@@ -62,7 +66,13 @@ pub(super) fn of_standby(standby: &Standby, members: &[&Member]) -> Option<Alarm
             .mention(format!("Start {host} ("), "systemctl start skep")
             .advise(" there)")
     };
-    let remedy = if standby.problem_kind() == FailureKind::OlderSource {
+    let remedy = if !has_quorum {
+        // The copy may be the only one that is left, and no standby command works without a leader.
+        Problem::default().mention(
+            "Keep this copy, and start the other managers. If they are lost, run",
+            "skep takeover",
+        )
+    } else if standby.problem_kind() == FailureKind::OlderSource {
         let release = format!("skep volume release --to {} {name}", argument(holder));
         Problem::default()
             .mention("Continue from the newer copy with", promote)
@@ -152,6 +162,14 @@ mod tests {
     }
 
     #[test]
+    fn a_standby_without_a_leader_is_not_to_be_removed() {
+        let problem = "the leader does not respond".to_owned();
+        let standby = Standby { state: StandbyState::Current, problem, ..Standby::default() };
+        let alarm = of_standby(&standby, &[&Member::default()], false).unwrap();
+        assert_eq!(Vec::from_iter(alarm.remedy.commands()), ["skep takeover"]);
+    }
+
+    #[test]
     fn every_alarm_of_a_standby_names_a_command() {
         let states = [StandbyState::Incomplete, StandbyState::Current, StandbyState::Behind];
         let kinds = [FailureKind::Other, FailureKind::OutOfSpace, FailureKind::OlderSource];
@@ -171,7 +189,7 @@ mod tests {
                     problem_kind: Some(kind),
                     ..Standby::default()
                 };
-                let alarm = of_standby(&standby, &[&member("holder"), &member("node")]);
+                let alarm = of_standby(&standby, &[&member("holder"), &member("node")], true);
                 let is_healthy = state == StandbyState::Current && case == "no problem";
                 let has_command = alarm.map(|alarm| names_command(&alarm.remedy));
                 assert_eq!(has_command, (!is_healthy).then_some(true), "{standby:?}");
