@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, linkat};
 use skep_archive::mounts::missing_mount;
+use skep_model::problem::Problem;
 use skep_model::problem::argument;
 
 use crate::error::{CliError, plain};
@@ -99,13 +100,12 @@ pub(crate) fn require_mounted(path: &Path) -> Result<(), CliError> {
     let missing =
         missing.map_err(|source| CliError::File { path: path.display().to_string(), source })?;
     let Some(point) = missing else { return Ok(()) };
-    Err(plain(format!(
-        "cannot write {}, because {} is in /etc/fstab but not mounted: connect its disk and run \
-         'mount {}', or name another place",
-        path.display(),
-        point.display(),
-        argument(&point.to_string_lossy())
-    )))
+    let (path, point) = (path.display(), point.to_string_lossy());
+    let cause = format!("cannot write {path}, because {point} is in /etc/fstab but not mounted");
+    let problem = Problem::new(cause)
+        .mention("connect its disk and run", format!("mount {}", argument(&point)))
+        .advise(", or name another place");
+    Err(plain(problem))
 }
 
 fn directory(path: &Path) -> &Path {

@@ -227,13 +227,12 @@ pub(super) fn check_promotable(standby: &Standby) -> Result<(), CliError> {
     if standby.destination_problem.is_empty() {
         return Ok(());
     }
-    Err(plain(
-        standby
-            .details
-            .of(&standby.destination_problem)
-            .single_line()
-            .prefixed("the standby gets its rounds, but a promotion would fail: "),
-    ))
+    let context = if standby.can_copy {
+        "the standby gets its rounds, but a promotion would fail: "
+    } else {
+        "a promotion of the standby would fail: "
+    };
+    Err(plain(standby.details.of(&standby.destination_problem).single_line().prefixed(context)))
 }
 
 /// Refuses exclusions that an older daemon would ignore.

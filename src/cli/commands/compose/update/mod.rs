@@ -40,6 +40,7 @@ use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::key_of;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
+use crate::message::command_line;
 use crate::update_lock::lock;
 
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
@@ -202,10 +203,12 @@ fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) ->
     }
     let command = format!("skep compose -p {}", argument(project));
     let keys: String = args.services.iter().map(|key| format!(" {}", argument(key))).collect();
+    let update = |flags: &str| command_line(&format!("{command} update {flags}"));
     let mut text = format!(
-        ". Fix the cause and run 'up', or choose:\nTry again with the newest images:\n  {command} \
-         update --retry{keys}\nReturn to the previous images, if they can read the current \
-         data:\n  {command} update --rollback"
+        ". Fix the cause and run 'up', or choose:\nTry again with the newest images:\n{}\n\
+         Return to the previous images, if they can read the current data:\n{}",
+        update(&format!("--retry{keys}")),
+        update("--rollback")
     );
     let points =
         Vec::from_iter(services.iter().flat_map(|it| it.spec.update_labels().restore_points));
@@ -216,8 +219,8 @@ fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) ->
         points.iter().map(|it| &it.1).min().filter(|_| points.iter().all(|it| is_kept(&it.0)))
     {
         text += &format!(
-            "\nReturn to the previous images and data, and lose the writes since {time}:\n  \
-             {command} update --rollback --restore-data"
+            "\nReturn to the previous images and data, and lose the writes since {time}:\n{}",
+            update("--rollback --restore-data")
         );
     }
     let cause = format!("The update of {} is unfinished", names.join(", "));
