@@ -29,7 +29,7 @@ tests/long/boards/lib has these functions, and more:
 HELP
 {
   declare -f
-  declare -p "${!swarm_@}" nodes managers shared pgdata postgres client_node board_memory_bytes NOT_RUN
+  declare -p "${!swarm_@}" hostname_prefix nodes managers shared pgdata postgres client_node board_memory_bytes NOT_RUN
   # A failed function must not end the shell.
   echo 'die() { say "error: $*"; kill -INT $$; }'
   echo "PS1='boards> '"
