@@ -97,7 +97,7 @@ impl Problem {
     #[must_use]
     pub fn about(mut self, name: impl fmt::Display) -> Self {
         let name = name.to_string();
-        if !self.names.contains(&name) {
+        if !name.is_empty() && !self.names.contains(&name) {
             self.names.push(name);
         }
         self
