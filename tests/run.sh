@@ -74,7 +74,8 @@ pure_crates='skep_(base|model|raft|logic|compose)-'
 
 stage_core() {
   run_unit_tests "$pure_crates"
-  gate_cargo test --doc
+  # Only skep-raft has examples. With skep, the dependencies keep the features of the build.
+  gate_cargo test --doc -p skep-raft -p skep
 }
 
 stage_units() { run_unit_tests "(?!$pure_crates)"; }
