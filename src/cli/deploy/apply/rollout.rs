@@ -76,6 +76,9 @@ impl<'a> Rollout<'a> {
     pub(crate) fn run(mut self, ctx: &mut Context, observer: Observer<'_>) -> Result<(), CliError> {
         let before = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
         let (mut start, mut snapshot) = (None, Snapshot::default());
+        // If no service changes, the first poll would only repeat `before`.
+        let mut first_poll =
+            self.pending.iter().all(|service| !service.needs_write()).then(|| before.clone());
         loop {
             if !observer(ctx)? {
                 return Ok(());
@@ -84,7 +87,10 @@ impl<'a> Rollout<'a> {
             if self.pending.is_empty() && self.hooked.is_empty() && !self.attached {
                 break;
             }
-            snapshot = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+            snapshot = match first_poll.take() {
+                Some(unchanged) => unchanged,
+                None => Snapshot::fetch(&ctx.client, &self.plan.stack)?,
+            };
             let now = start.map_or(0, |start: Instant| start.elapsed().as_millis());
             start.get_or_insert_with(Instant::now);
             self.step(ctx, u64::try_from(now).unwrap_or(u64::MAX), &snapshot);

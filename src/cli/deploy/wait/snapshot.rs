@@ -12,6 +12,7 @@ use skep_model::verdict::Verdict;
 
 use super::POLL_INTERVAL;
 use crate::client::Client;
+use crate::client::nodes::{NodeClient, request_all};
 use crate::client::query::Filters;
 use crate::deploy::cluster;
 use crate::error::CliError;
@@ -34,7 +35,7 @@ pub(crate) enum Outage {
 }
 
 /// The services of a stack, and their tasks that have the current spec.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub services: Vec<Service>,
     pub tasks: Vec<ObservedTask>,
@@ -72,15 +73,21 @@ impl Snapshot {
     fn is_stale(&self, client: &Client) -> bool {
         let pid = |task: &Task| task.status.container_status.as_ref().map(|it| it.pid);
         let running = || self.tasks.iter().filter(|it| it.verdict.has_process());
-        BTreeSet::from_iter(running().map(|it| &it.node_id)).into_iter().any(|node| {
-            match client.on_node(node).get_within::<LocalTasks>(tasks::LOCAL_PATH, 2) {
-                Ok(local) => running().filter(|it| it.node_id == *node).any(|task| {
-                    !local.tasks.iter().any(|it| it.id == task.id && pid(it) == pid(task))
-                }),
-                Err(_) => client
-                    .get::<Node>(&format!("/nodes/{node}"))
-                    .is_ok_and(|it| it.status.state == NodeState::Unknown),
-            }
+        let ids = BTreeSet::from_iter(running().map(|it| &it.node_id));
+        let nodes = Vec::from_iter(ids.iter().map(|id| NodeClient {
+            id: (*id).clone(),
+            hostname: String::new(),
+            client: client.on_node(id),
+        }));
+        let responses =
+            request_all(&nodes, |node| node.get_within::<LocalTasks>(tasks::LOCAL_PATH, 2));
+        ids.into_iter().zip(responses).any(|(node, response)| match response {
+            Ok(local) => running()
+                .filter(|it| it.node_id == *node)
+                .any(|task| !local.tasks.iter().any(|it| it.id == task.id && pid(it) == pid(task))),
+            Err(_) => client
+                .get::<Node>(&format!("/nodes/{node}"))
+                .is_ok_and(|it| it.status.state == NodeState::Unknown),
         })
     }
 
