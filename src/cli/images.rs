@@ -45,6 +45,26 @@ impl Lookup {
     }
 }
 
+/// When a lookup waits for a slow registry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RegistryWait {
+    /// The command can continue with an image that a node has.
+    UnlessPresent,
+    /// The command is useless without the registry's response.
+    Always,
+}
+
+impl RegistryWait {
+    /// The query parameter for a lookup, after `separator`.
+    #[must_use]
+    pub(crate) fn parameter(self, separator: char) -> String {
+        match self {
+            Self::UnlessPresent => String::new(),
+            Self::Always => format!("{separator}waitForRegistry=1"),
+        }
+    }
+}
+
 /// Adds `:latest` if there is no tag and, if `resolve`, the image's digest and platforms. A failed
 /// registry lookup is a warning, not an error.
 ///
@@ -53,6 +73,16 @@ pub(crate) fn pin(
     ctx: &mut Context,
     template: &mut TaskSpec,
     resolve: bool,
+    auth: Option<&str>,
+) -> Result<Lookup, CliError> {
+    pin_with_wait(ctx, template, resolve.then_some(RegistryWait::UnlessPresent), auth)
+}
+
+/// As [`pin`]. Without `wait`, it does not ask the registry.
+pub(crate) fn pin_with_wait(
+    ctx: &mut Context,
+    template: &mut TaskSpec,
+    wait: Option<RegistryWait>,
     auth: Option<&str>,
 ) -> Result<Lookup, CliError> {
     let Some(container) = &mut template.container_spec else { return Ok(Lookup::Skipped) };
@@ -66,10 +96,9 @@ pub(crate) fn pin(
         placement.platforms.clear();
     }
     let name = container.image.split([':', '@']).next();
-    if !resolve || name == Some(BUILTIN_IMAGE) || container.image.is_empty() {
-        return Ok(Lookup::Skipped);
-    }
-    let distribution = match query_registry(ctx, &container.image, auth) {
+    let is_in_registry = name != Some(BUILTIN_IMAGE) && !container.image.is_empty();
+    let Some(wait) = wait.filter(|_| is_in_registry) else { return Ok(Lookup::Skipped) };
+    let distribution = match query_registry(ctx, &container.image, wait, auth) {
         Ok(distribution) => distribution,
         Err(error) if error.code() == ErrorCode::LoadedImage => return Ok(Lookup::NotFound),
         Err(CliError::Daemon { status, problem, .. }) => {
@@ -100,9 +129,10 @@ pub(crate) fn pin(
 fn query_registry(
     ctx: &mut Context,
     image: &str,
+    wait: RegistryWait,
     auth: Option<&str>,
 ) -> Result<DistributionInspect, CliError> {
-    let path = format!("/distribution/{}/json", encode(image));
+    let path = format!("/distribution/{}/json{}", encode(image), wait.parameter('?'));
     let denied = match ctx.client.with_registry_auth(auth).get(&path) {
         Err(error) if auth.is_none() && registry_auth::may_need_login(&error) => error,
         result => return result,

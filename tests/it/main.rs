@@ -60,6 +60,7 @@ mod service;
 mod service_image;
 mod service_requests;
 mod shared_ports;
+mod slow_registry;
 mod stack;
 mod stack_config;
 mod stack_data;

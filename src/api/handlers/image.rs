@@ -20,6 +20,7 @@ use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
 use skep_model::image::report::{LoadedName, PullEvent, Removed};
 
 use super::image_filter::{CreatedRange, created, filter_references};
+use super::present_image::has_fallback;
 use super::prune::{self, PruneFilter};
 use super::registry_auth;
 use crate::errors::ApiError;
@@ -243,6 +244,8 @@ const LOAD_EVENTS_MAX: usize = 1_000;
 
 /// `GET /distribution/{name}/json`. A registry error is returned as it is; `service_image` decides
 /// what it means for the service. Without credentials in the request, the cluster's are used.
+///
+/// It waits for a slow registry if no node has the image, or if the client sets `waitForRegistry`.
 pub(super) fn distribution(
     api: &Api,
     name: &str,
@@ -255,7 +258,9 @@ pub(super) fn distribution(
     }
     let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
-    let manifest = api.engine.images().distribution(&reference, credentials.as_ref());
+    let must_wait =
+        || request.query.flag("waitForRegistry") || !has_fallback(api.engine.as_ref(), &reference);
+    let manifest = api.engine.images().distribution(&reference, credentials.as_ref(), &must_wait);
     // The user wants to see the error of a registry that the name spells out, and may have a login
     // for a repository of their own.
     let is_expected = |error: &HostError| {
@@ -279,15 +284,23 @@ pub(super) fn distribution(
     Ok(Reply::json(&convert::image::distribution(&manifest)))
 }
 
-/// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest.
+/// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest,
+/// and waits for it as [`distribution`] does.
 pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let (image, store) = (reference(request.query.text("image"))?, engine.images());
     let stored = image.digest().map(|digest| (digest, store.stored_variants(digest)));
     let login = registry_auth::from_header(request)?;
     let login = login.or_else(|| registry_auth::stored(engine, &image));
+    // This is the image that a deploy replaces. Its absence must not delay an offline deploy.
+    let is_optional = request.query.text("created") == "built";
+    let must_wait =
+        || request.query.flag("waitForRegistry") || !(is_optional || has_fallback(engine, &image));
     let (digest, variants) = match stored.filter(|it| !it.1.is_empty()) {
         Some(stored) => stored,
-        None => store.distribution(&image, login.as_ref()).map(|it| (it.digest, it.variants))?,
+        None => {
+            let found = store.distribution(&image, login.as_ref(), &must_wait)?;
+            (found.digest, found.variants)
+        }
     };
     let tag = image.clone().without_digest();
     let has_tag = || {
@@ -301,7 +314,7 @@ pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<
     ) {
         ("", _) => String::new(),
         ("tagged", Some(time)) => time.to_string(),
-        _ => store.created(&image.with_digest(digest), login.as_ref())?,
+        _ => store.created(&image.clone().with_digest(digest), login.as_ref(), &must_wait)?,
     };
     let manifests = variants.iter().filter(|it| it.platform.os == "linux").map(|it| {
         PlatformManifest { platform: it.platform.to_string(), digest: it.manifest.to_string() }

@@ -75,13 +75,14 @@ pub(super) fn resolve(
     let survey = with_tag_time(engine, view, &tag, survey);
     let credentials =
         registry_auth::from_header(request)?.or_else(|| registry_auth::stored(engine, &tag));
-    let ask = |reference: &Reference| {
+    let look_up = |reference: &Reference, must_wait: bool| {
         (policy == Policy::Missing)
-            .then(|| engine.images().distribution(reference, credentials.as_ref()))
+            .then(|| engine.images().distribution(reference, credentials.as_ref(), &|| must_wait))
     };
     let is_recorded = service.is_none() && requested.digest().is_some();
     if is_recorded && copies(view, &survey, &requested).is_empty() {
-        let (digest, platforms) = replacement(engine, view, &survey, &requested, &|| ask(&tag))?;
+        let ask = || look_up(&tag, true);
+        let (digest, platforms) = replacement(engine, view, &survey, &requested, &ask)?;
         pin(template, tag.with_digest(digest).to_string(), platforms);
         return Ok(None);
     }
@@ -115,7 +116,7 @@ pub(super) fn resolve(
         }
         Choice::Pin(_) | Choice::Refuse(_) | Choice::None => {}
     }
-    let confirmed = (!pulled.ambiguous.is_empty()).then(|| ask(&tag)?.ok()).flatten();
+    let confirmed = (!pulled.ambiguous.is_empty()).then(|| look_up(&tag, false)?.ok()).flatten();
     let chosen = match confirmed.filter(|it| pulled.ambiguous.contains(&it.digest)) {
         Some(found) => Some((found.digest, platforms(found))),
         None => pulled.newest.and_then(|copy| {
@@ -123,7 +124,8 @@ pub(super) fn resolve(
             let is_undisputed =
                 copies(view, &survey, &tag).iter().all(|it| it.image.digest == digest);
             let found = known_platforms(engine, view, &tag, digest).or_else(|| {
-                checked_platforms(&copy, ask(&image(digest)), pulled.needs_proof, is_undisputed)
+                let response = look_up(&image(digest), false);
+                checked_platforms(&copy, response, pulled.needs_proof, is_undisputed)
             });
             Some((digest, found?))
         }),
@@ -217,6 +219,25 @@ fn checked_platforms(
         Some(Err(_)) | None => !needs_proof || is_undisputed,
     };
     is_usable.then(|| platforms_of_copy(copy))
+}
+
+/// Whether a node has an image that a deploy can use if the registry does not resolve `image`: that
+/// image, or the one to which a service with this tag is pinned.
+pub(super) fn has_fallback(engine: &dyn Engine, image: &Reference) -> bool {
+    let image = image.clone().with_default_tag();
+    let is_local = |name: &Reference| engine.images().resolve_for_task(&name.canonical()).is_some();
+    if is_local(&image) {
+        return true;
+    }
+    let Ok(Some(view)) = engine.view_if_quorum() else { return false };
+    let used = view.services.iter().filter_map(|service| current_image(Some(service)));
+    let mut names = Vec::from_iter(used.filter(|it| it.clone().without_digest() == image));
+    if names.iter().any(is_local) {
+        return true;
+    }
+    names.push(image);
+    let survey = engine.peers().survey_images(&view);
+    names.iter().any(|name| !copies(&view, &survey, name).is_empty())
 }
 
 /// With `requireImage`, refuses a new tag that the registry has not resolved and no node has.

@@ -10,6 +10,7 @@ use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
 use skep_model::volume_copy::LEVEL;
 
+use super::present_image::has_fallback;
 use super::registry_auth;
 use crate::Api;
 use crate::errors::ApiError;
@@ -57,7 +58,8 @@ pub(super) fn image_volumes(
     };
     let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &image));
-    let declared = api.engine.images().declared_volumes(&image, credentials.as_ref());
+    let must_wait = || !has_fallback(api.engine.as_ref(), &image);
+    let declared = api.engine.images().declared_volumes(&image, credentials.as_ref(), &must_wait);
     let paths = declared.iter().flatten().map(|path| clean_path(path));
     let is_unmounted =
         |path: &String| container.mounts.iter().all(|it| clean_path(&it.target) != *path);

@@ -166,12 +166,14 @@ impl<'a> Images<'a> {
         Ok((ids, bytes, Box::new(move |out| archive.write_to(out).inspect_err(log))))
     }
 
+    /// Asks the registry. Calls `must_wait` if the registry is slow, as do the other lookups.
     pub fn distribution(
         self,
         image: &Reference,
         login: Option<&Credentials>,
+        must_wait: &dyn Fn() -> bool,
     ) -> Result<Distribution> {
-        Ok(self.store.distribution(image, login)?)
+        Ok(self.store.distribution(image, login, must_wait)?)
     }
 
     pub fn local_distribution(self, image: &Reference) -> Option<Distribution> {
@@ -186,13 +188,19 @@ impl<'a> Images<'a> {
         self,
         image: &Reference,
         login: Option<&Credentials>,
+        must_wait: &dyn Fn() -> bool,
     ) -> Result<Vec<String>> {
-        Ok(self.store.look_up_configuration(image, login)?.1.volumes)
+        Ok(self.store.look_up_configuration(image, login, must_wait)?.1.volumes)
     }
 
     /// The time that the builder has recorded, in RFC 3339. May be empty.
-    pub fn created(self, image: &Reference, login: Option<&Credentials>) -> Result<String> {
-        Ok(self.store.look_up_configuration(image, login)?.0)
+    pub fn created(
+        self,
+        image: &Reference,
+        login: Option<&Credentials>,
+        must_wait: &dyn Fn() -> bool,
+    ) -> Result<String> {
+        Ok(self.store.look_up_configuration(image, login, must_wait)?.0)
     }
 
     pub fn check_login(self, registry: &str, login: &Credentials) -> Result<()> {

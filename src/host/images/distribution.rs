@@ -1,7 +1,8 @@
 //! Registry queries that do not pull an image, such as resolving a tag or checking credentials.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use skep_model::host_error::ErrorKind;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::ImageConfig;
 use skep_model::image::reference::Reference;
@@ -13,13 +14,18 @@ use super::error::{ImageError, Result};
 use super::manifest::{self, Document};
 use super::registry::{RegistryConfig, Session};
 use super::store::ImageStore;
+use super::unresponsive::{LookupFailure, Timeouts};
 
-/// Timeout for each step of resolving a reference.
+/// Timeout for each step of the first attempt to resolve a reference.
 const DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A lookup that waits for a slow registry starts no retry after this time, so that it ends before
+/// the CLI's timeout of five minutes.
+const RETRY_PERIOD: Duration = Duration::from_secs(120);
 
 impl ImageStore {
     /// Resolves a reference at the registry without pulling it. Retries a status such as 429 as a
-    /// pull does, but not a registry that does not respond.
+    /// pull does, but waits as long for a slow registry only if `must_wait` returns true.
     ///
     /// # Errors
     /// The registry cannot be reached or does not have it.
@@ -27,9 +33,10 @@ impl ImageStore {
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
+        must_wait: &dyn Fn() -> bool,
     ) -> Result<Distribution> {
         let reference = reference.clone().with_default_tag();
-        self.look_up(&reference, credentials, true, |session| {
+        self.look_up(&reference, credentials, true, must_wait, |session| {
             let fetched = session.manifest(&reference)?;
             let what = format!("manifest of {reference}");
             let variant = |platform, manifest| ImageVariant { platform, manifest };
@@ -63,13 +70,13 @@ impl ImageStore {
         credentials: Option<&Credentials>,
     ) -> Result<Digest> {
         let reference = reference.clone().with_default_tag();
-        self.look_up(&reference, credentials, false, |session| {
+        self.look_up(&reference, credentials, false, &|| false, |session| {
             Ok(session.manifest(&reference)?.digest)
         })
     }
 
     /// The creation time and the configuration of an image. Without a local copy, it queries the
-    /// registry, but only for a reference with a digest.
+    /// registry, as [`Self::distribution`] does, but only for a reference with a digest.
     ///
     /// # Errors
     /// The image is not on this node, and the registry does not provide it for this platform.
@@ -77,12 +84,13 @@ impl ImageStore {
         &self,
         reference: &Reference,
         credentials: Option<&Credentials>,
+        must_wait: &dyn Fn() -> bool,
     ) -> Result<(String, ImageConfig)> {
         let local = self.resolve_for_task(&reference.canonical());
         if local.is_ok() || reference.digest().is_none() {
             return local.map(|image| (image.created, image.config));
         }
-        self.look_up(reference, credentials, true, |session| {
+        self.look_up(reference, credentials, true, must_wait, |session| {
             let (root, what) =
                 (session.manifest(reference)?.bytes, format!("manifest of {reference}"));
             let fetch = |child: &_| session.child_manifest(child);
@@ -97,11 +105,24 @@ impl ImageStore {
         reference: &Reference,
         credentials: Option<&Credentials>,
         retries: bool,
-        requests: impl FnOnce(&Session<'_>) -> Result<T>,
+        must_wait: &dyn Fn() -> bool,
+        requests: impl Fn(&Session<'_>) -> Result<T>,
     ) -> Result<T> {
-        self.inner.unresponsive.guard(reference.domain(), |may_retry| {
-            let config = self.lookup_config(retries && may_retry);
-            requests(&Session::new(&self.inner, &config, reference, credentials))
+        self.inner.unresponsive.guard(reference.domain(), must_wait, |timeouts| {
+            let config = match timeouts {
+                Timeouts::Short { may_retry } => self.lookup_config(retries && may_retry),
+                Timeouts::Long => RegistryConfig {
+                    retry_deadline: Some(Instant::now() + RETRY_PERIOD),
+                    ..self.inner.registry.clone()
+                },
+            };
+            let session = Session::new(&self.inner, &config, reference, credentials);
+            requests(&session).map_err(|error| {
+                let needs_more_time = error.is_timeout()
+                    || (error.kind() == ErrorKind::Unavailable
+                        && session.has_skipped_slow_source());
+                LookupFailure { error, needs_more_time }
+            })
         })
     }
 

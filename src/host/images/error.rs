@@ -14,7 +14,7 @@ use skep_model::image::digest::Digest;
 use skep_model::image::reference::ReferenceError;
 use skep_os::disk::state_file::StateFileError;
 
-pub(crate) type Result<T> = std::result::Result<T, ImageError>;
+pub(crate) type Result<T, E = ImageError> = std::result::Result<T, E>;
 
 /// Error from an image operation.
 #[derive(Debug, thiserror::Error)]
@@ -259,6 +259,17 @@ impl From<ArchiveError> for ImageError {
     }
 }
 
+/// A name server that does not respond is no timeout here: `dns` reports it as a failed lookup.
+pub(super) fn is_timeout(error: &ureq::Error) -> bool {
+    match error {
+        ureq::Error::Timeout(_) => true,
+        ureq::Error::Io(error) => {
+            matches!(error.kind(), io::ErrorKind::TimedOut | io::ErrorKind::WouldBlock)
+        }
+        _ => false,
+    }
+}
+
 /// Converts an error of an archive's stream, such as corrupt compression or a closed connection.
 pub(super) fn read_failed(source: io::Error) -> ImageError {
     ArchiveError::from_stream(source).into()
@@ -295,6 +306,15 @@ impl ImageError {
             format!(" at entry {:?}", String::from_utf8_lossy(path))
         };
         Self::Archive { location, reason: reason.to_string() }
+    }
+
+    /// Whether a server took too long to accept a connection or to respond.
+    pub(super) fn is_timeout(&self) -> bool {
+        match self {
+            Self::Transport { source, .. } => is_timeout(source),
+            Self::Mirrors { error, .. } => error.is_timeout(),
+            _ => false,
+        }
     }
 
     /// The error's category.

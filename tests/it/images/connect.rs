@@ -46,7 +46,7 @@ fn a_plain_http_registry_is_refused_with_the_setting_that_allows_it() {
     let (dir, registry) = (TempDir::new(), Registry::start_at("10.99.0.1:0", "", ""));
     let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
     let reference = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
-    let error = error_chain::format(&store.distribution(&reference, None).unwrap_err());
+    let error = error_chain::format(&store.distribution(&reference, None, &|| false).unwrap_err());
     assert!(error.contains("insecure-registries"), "{error}");
 }
 

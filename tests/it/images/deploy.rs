@@ -142,13 +142,18 @@ fn cached_documents_of_a_private_image_need_credentials() {
     let dir = TempDir::new();
     let store = open(&dir.path("store"));
     let tag = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
-    let root = store.distribution(&tag, Some(&credentials())).unwrap().digest;
+    let root = store.distribution(&tag, Some(&credentials()), &|| false).unwrap().digest;
     for reference in [tag.clone().with_digest(root), tag] {
-        assert_eq!(store.distribution(&reference, None).unwrap_err().kind(), ErrorKind::Denied);
+        assert_eq!(
+            store.distribution(&reference, None, &|| false).unwrap_err().kind(),
+            ErrorKind::Denied
+        );
     }
     let other = MockRegistry::start(|_, _| MockResponse::new(200, b""));
     let elsewhere = Reference::parse(&format!("{}/a@{root}", other.address)).unwrap();
-    store.distribution(&elsewhere, None).expect_err("another registry cannot grant access");
+    store
+        .distribution(&elsewhere, None, &|| false)
+        .expect_err("another registry cannot grant access");
 
     let config = digest(&configuration(&layers)).parse().unwrap();
     let is_served = |(root, blob)| store.cached_manifest(&root, &blob).is_some();

@@ -33,7 +33,8 @@ fn docker_hub_images_come_from_a_pull_through_mirror() {
     pull(&store, "box:1").0.unwrap();
     assert_eq!(store.resolve("docker.io/library/box:1").unwrap().repo_tags, ["box:1"]);
     // Docker Hub is unreachable in this network. The error names all three sources.
-    let error = store.distribution(&Reference::parse("box:2").unwrap(), None).unwrap_err();
+    let error =
+        store.distribution(&Reference::parse("box:2").unwrap(), None, &|| false).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     let error = error.to_string();
     for part in ["https://registry-1.docker.io/v2/", "mirror 10.99.0.1:1 failed", "answered 404"] {
@@ -131,7 +132,7 @@ fn stored_manifests_are_resolved_with_head_only() {
     assert_eq!(methods(), "HEAD GET GET");
     pull(&store, &name).0.unwrap();
     pull(&store, &format!("{name}@sha256:{}", sha256(&first))).0.unwrap();
-    let found = store.distribution(&Reference::parse(&name).unwrap(), None).unwrap();
+    let found = store.distribution(&Reference::parse(&name).unwrap(), None, &|| false).unwrap();
     assert_eq!((found.digest.hex(), found.size), (sha256(&first), first.len() as u64));
     assert_eq!(found.media_type, "test/type");
     assert_eq!(methods(), "HEAD HEAD HEAD");

@@ -57,7 +57,7 @@ fn registry_and_proxy_resolve_at_the_first_server_that_responds() {
     let look_up = |host: &str| {
         let reference = Reference::parse(&format!("{host}/a:1")).unwrap();
         let start = Instant::now();
-        let error = store.distribution(&reference, None).unwrap_err();
+        let error = store.distribution(&reference, None, &|| false).unwrap_err();
         assert!(start.elapsed().as_secs() < 30, "{host} waited for the silent server's timeout");
         error.to_string()
     };

@@ -287,7 +287,8 @@ fn pull_selects_the_best_platform() {
         let record = store.resolve(&name).unwrap();
         assert_eq!(read_text(&store.layers(&record).unwrap()[0].join("which")), expected);
         assert_eq!(record.repo_digests, [format!("{}/multi@sha256:{digest}", mock.address)]);
-        let distribution = store.distribution(&Reference::parse(&name).unwrap(), None).unwrap();
+        let distribution =
+            store.distribution(&Reference::parse(&name).unwrap(), None, &|| false).unwrap();
         assert_eq!((distribution.digest.hex(), distribution.platforms.len()), (digest.clone(), 4));
         assert_eq!(distribution.media_type, "application/vnd.oci.image.index.v1+json");
     }
@@ -439,7 +440,7 @@ fn pull_handles_missing_images_and_transient_errors() {
     let store = ImageStore::open(&dir.path("quick"), host_platform(), quick).unwrap();
     let reference = Reference::parse(&format!("{}/a:1", silent.local_addr().unwrap())).unwrap();
     let start = std::time::Instant::now();
-    let error = store.distribution(&reference, None).unwrap_err();
+    let error = store.distribution(&reference, None, &|| false).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     time_budget(start.elapsed(), Duration::from_secs(5));
 }

@@ -20,7 +20,7 @@ use crate::context::Context;
 use crate::deploy::options::DeployOptions;
 use crate::deploy::spec::{container, image_of};
 use crate::error::{CliError, plain};
-use crate::images::{self, Lookup};
+use crate::images::{self, Lookup, RegistryWait};
 use crate::output::age::now_micros;
 
 /// Has the daemon check a spec. The second argument is the query of that request.
@@ -150,9 +150,10 @@ impl<'a> Images<'a> {
 
 /// Whether the pinned `image` is known to have been built before `other`. It counts as new from the
 /// time at which the user has given it its tag on this node.
-pub(crate) fn is_older(client: &Client, image: &str, other: &str) -> bool {
+pub(crate) fn is_older(client: &Client, image: &str, other: &str, wait: RegistryWait) -> bool {
+    let wait = wait.parameter('&');
     let created = |name: &str, kind: &str| {
-        let path = format!("/skep/image-variants?created={kind}&image={}", encode(name));
+        let path = format!("/skep/image-variants?created={kind}&image={}{wait}", encode(name));
         let time: jiff::Timestamp =
             client.get::<ImageVariants>(&path).ok()?.created.parse().ok()?;
         // A reproducible build has the time 0 or 1.
@@ -177,7 +178,7 @@ impl Doubt {
         }
         let doubt = Self {
             is_latest: strip_digest(found).ends_with(":latest"),
-            is_older: is_older(client, found, last),
+            is_older: is_older(client, found, last, RegistryWait::UnlessPresent),
         };
         (doubt.is_latest || doubt.is_older).then_some(doubt)
     }

@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::deploy::cluster::Cluster;
 use crate::deploy::spec::{image_of, key_of, stack_of};
 use crate::error::CliError;
-use crate::images::copy_pin;
+use crate::images::{RegistryWait, copy_pin};
 
 /// The deployed and the removed services of the project of `spec`, without one-off tasks.
 fn project<'a>(spec: &ServiceSpec, cluster: &'a Cluster) -> Vec<&'a ServiceSpec> {
@@ -118,8 +118,14 @@ pub(crate) fn keep(
                 !desired.is_built && !desired.is_skipped && image_of(previous).contains('@');
             let refusal = match has_failed(project, image_of(&spec), &manifests) {
                 true => Some(("the newer one has failed", "tries it again")),
-                false => (is_pulled && is_older(client, image_of(&spec), image_of(previous)))
-                    .then_some(("its tag has gone back to an older one", "installs that")),
+                false => (is_pulled
+                    && is_older(
+                        client,
+                        image_of(&spec),
+                        image_of(previous),
+                        RegistryWait::UnlessPresent,
+                    ))
+                .then_some(("its tag has gone back to an older one", "installs that")),
             };
             if let Some((cause, effect)) = refusal {
                 copy_pin(&mut spec.task_template, &previous.task_template);

@@ -19,7 +19,7 @@ use crate::client::{Client, encode};
 use crate::deploy::cluster::Cluster;
 use crate::deploy::spec::{container, image_of};
 use crate::error::CliError;
-use crate::images::copy_pin;
+use crate::images::{RegistryWait, copy_pin};
 use crate::tasks::ObservedTask;
 
 /// The manifests that a service's nodes run. Empty if they are not known.
@@ -33,7 +33,11 @@ struct Image {
 
 impl Image {
     fn fetch(client: &Client, name: &str) -> Option<Self> {
-        let path = format!("/skep/image-variants?image={}", encode(name));
+        Self::fetch_with_wait(client, name, RegistryWait::UnlessPresent)
+    }
+
+    fn fetch_with_wait(client: &Client, name: &str, wait: RegistryWait) -> Option<Self> {
+        let path = format!("/skep/image-variants?image={}{}", encode(name), wait.parameter('&'));
         let ImageVariants { digest, manifests, .. } = client.get(&path).ok()?;
         let variants = Vec::from_iter(manifests.iter().filter_map(|it| {
             Some(ImageVariant {
@@ -101,7 +105,9 @@ pub(crate) fn manifest_for(
     host: &Platform,
     platform: &Platform,
 ) -> Result<Option<String>, CliError> {
-    let Some(image) = Image::fetch(client, tag) else { return Ok(None) };
+    let Some(image) = Image::fetch_with_wait(client, tag, RegistryWait::Always) else {
+        return Ok(None);
+    };
     let need = Need::Platform(platform);
     // The service may run on a node of another architecture.
     select(&image.variants, std::slice::from_ref(platform), need)

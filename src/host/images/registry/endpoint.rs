@@ -4,8 +4,9 @@
 //! service that this origin names. Any other host that sends a challenge gets an anonymous token.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use log::debug;
 use serde::Deserialize;
@@ -21,7 +22,7 @@ use super::mirror::Mirror;
 use super::response::{Failure, Reply, header, read_body};
 use super::tls::{TlsConnector, is_client_rejected};
 use crate::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
-use crate::images::error::{ImageError, Result};
+use crate::images::error::{ImageError, Result, is_timeout};
 use crate::images::manifest;
 
 const DOCKER_HUB: &str = "registry-1.docker.io";
@@ -87,6 +88,8 @@ pub(super) struct Endpoint<'a> {
     client: OnceLock<Client<'a>>,
     /// The `Authorization` header for each origin.
     authorizations: Mutex<BTreeMap<String, String>>,
+    /// A timeout made the session skip this mirror, or this registry's HTTPS.
+    pub(super) has_timed_out: AtomicBool,
 }
 
 /// The state that the first request creates.
@@ -116,6 +119,7 @@ impl<'a> Endpoint<'a> {
             credentials,
             client: OnceLock::new(),
             authorizations: Mutex::default(),
+            has_timed_out: AtomicBool::new(false),
         }
     }
 
@@ -167,6 +171,7 @@ impl<'a> Endpoint<'a> {
             attempt += 1;
             waited = waited.saturating_add(delay);
             let is_last = attempt >= self.config.attempts_max
+                || self.config.retry_deadline.is_some_and(|it| Instant::now() + delay > it)
                 || (failure.retry_after.is_some() && waited > BACKOFF_MAX);
             if !failure.is_transient || !may_retry || is_last || self.is_mirror() {
                 return Err(*failure.error);
@@ -204,6 +209,7 @@ impl<'a> Endpoint<'a> {
             && !is_client_rejected(&e)
         {
             debug!("{} does not support HTTPS ({e}): using HTTP", self.host);
+            self.has_timed_out.store(is_timeout(&e), Ordering::Relaxed);
             api_url = format!("http://{}/v2/", self.host);
         }
         let origin = origin(&parse(&api_url)?);

@@ -66,6 +66,8 @@ pub struct RegistryConfig {
     pub attempts_max: u32,
     /// Whether a request is also retried after a timeout or a broken connection.
     pub retries_transport_errors: bool,
+    /// No request is retried after this time.
+    pub retry_deadline: Option<Instant>,
     /// Delay before the first retry. Doubles with each further retry.
     pub backoff: Duration,
     /// Covers DNS lookup, connect and TLS handshake.
@@ -98,6 +100,7 @@ impl Default for RegistryConfig {
             parallel_max: 3,
             attempts_max: 5,
             retries_transport_errors: true,
+            retry_deadline: None,
             backoff: Duration::from_secs(1),
             connect_timeout: Duration::from_secs(15),
             read_timeout: Duration::from_secs(30),
@@ -248,12 +251,22 @@ impl<'a> Session<'a> {
         {
             return false;
         }
+        if error.is_timeout() {
+            mirror.has_timed_out.store(true, Ordering::Relaxed);
+        }
         if self.current.fetch_max(index + 1, Ordering::Relaxed) == index {
             let text = format!("mirror {} failed: {}", mirror.host(), error_chain::format(error));
             warn!("{}: {text}", self.familiar_name);
             self.mirror_errors.lock().push(text);
         }
         true
+    }
+
+    /// Whether a timeout made the session skip a mirror, or HTTPS at an insecure registry. The
+    /// session's error is then that of the next source.
+    pub(super) fn has_skipped_slow_source(&self) -> bool {
+        let mut endpoints = self.mirrors.iter().chain([&self.registry]);
+        endpoints.any(|endpoint| endpoint.has_timed_out.load(Ordering::Relaxed))
     }
 
     /// Maximum attempts without progress for one download.

@@ -15,7 +15,9 @@ use crate::deploy::spec::key_of;
 use crate::deploy::spec::{container, image_of};
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
-use crate::images::{Lookup, copy_pin, has_loaded_tag, inspect, pin, pull_pinned};
+use crate::images::{
+    Lookup, RegistryWait, copy_pin, has_loaded_tag, inspect, pin_with_wait, pull_pinned,
+};
 use crate::live_view::{self, Mark};
 use crate::parse::value;
 
@@ -77,8 +79,9 @@ impl Lookups {
         if !self.0.contains_key(tag) {
             let login = registry_auth::header_or_warn(ctx, tag)?;
             tag.clone_into(&mut container(&mut new).image);
-            let is_found =
-                pin(ctx, &mut new.task_template, true, login.as_deref())? == Lookup::Done;
+            let wait = Some(RegistryWait::Always);
+            let lookup = pin_with_wait(ctx, &mut new.task_template, wait, login.as_deref())?;
+            let is_found = lookup == Lookup::Done;
             self.0.insert(tag.to_owned(), is_found.then(|| new.task_template.clone()));
         }
         Ok(self.0[tag].as_ref().map(|pinned| {

@@ -27,6 +27,7 @@ use crate::deploy::spec::{dependencies, image_of, key_of};
 use crate::deploy::wait::is_idle;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
+use crate::images::RegistryWait;
 use crate::live_view::{self, Mark};
 use crate::message::own_name;
 use crate::tasks::ObservedTask;
@@ -216,7 +217,9 @@ impl Planner<'_> {
             Candidate::Held(format!(
                 "the new image of {name} has failed before; --retry tries it again"
             ))
-        } else if !self.args.retry && is_older(&client, image_of(&new), image_of(old)) {
+        } else if !self.args.retry
+            && is_older(&client, image_of(&new), image_of(old), RegistryWait::Always)
+        {
             Candidate::Held(format!(
                 "the tag of {name} has gone back to an older image; --retry installs that"
             ))
