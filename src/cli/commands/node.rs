@@ -1,6 +1,7 @@
 //! The `node` subcommands.
 
 use std::fmt::{self, Write};
+use std::time::Duration;
 
 use skep_base::units::{bytes_size, format_cpus};
 use skep_model::engine::Warnings;
@@ -17,15 +18,20 @@ use super::tasks::{self, NameResolver};
 use super::volume_move::Evacuation;
 use crate::args::node::{Inspect, Ls, NodeCommand, Ps, Rm, Update};
 use crate::client::query::{Filters, resolve_node};
-use crate::client::{encode, retry_on_conflict};
+use crate::client::{Client, encode, retry_on_conflict};
 use crate::context::Context;
 use crate::error::{CliError, error_line, plain};
 use crate::node_warnings;
 use crate::output::age;
 use crate::output::format::{self, Listing, Row, row};
 use crate::output::table::natural_cmp;
+use crate::poll::Poller;
 use crate::tasks::LOCAL_PATH;
 use crate::text::{capitalize, write_if_set};
+
+/// How long `node rm` waits for a demoted manager to leave the Raft group.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
+const DEMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const LISTING: Listing<'_> = Listing {
     table: "{{.ID}} {{if .Self}}*{{else}} {{end}}\t{{.Hostname}}\t{{.Status}}\t{{.Availability}}\t{{.ManagerStatus}}\t{{.EngineVersion}}",
@@ -96,6 +102,7 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.nodes {
         let id = resolve_node(&ctx.client, name)?;
+        wait_for_demotion(&ctx.client, &id)?;
         match ctx.client.delete(&format!("/nodes/{}?force={}", encode(&id), u8::from(args.force))) {
             Ok(response) => {
                 print_warnings(&response)?;
@@ -106,6 +113,15 @@ fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
+}
+
+/// The leader refuses to remove a demoted manager until a second log entry has taken it out of the
+/// Raft group. Ignores a failed request, because the removal reports the cause.
+fn wait_for_demotion(client: &Client, id: &str) -> Result<(), CliError> {
+    let is_leaving = |node: Node| node.spec.role == "worker" && node.manager_status.is_some();
+    let poller = Poller::every(DEMOTION_POLL_INTERVAL).with_timeout(DEMOTION_TIMEOUT);
+    let path = format!("/nodes/{}", encode(id));
+    poller.until_true(|| Ok(!client.get(&path).is_ok_and(is_leaving))).map(drop)
 }
 
 fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
