@@ -190,7 +190,7 @@ mod tests {
             (RequestError::NoSwarm, 503),
             (RequestError::LastManager, 503),
             (RequestError::Manager(String::new()), 503),
-            (RequestError::Join(String::new()), 503),
+            (RequestError::Join(Problem::default()), 503),
             (RequestError::JoinRefused(Problem::default()), 400),
         ] {
             assert_eq!(ApiError::from(failure).status, status);

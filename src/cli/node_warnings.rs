@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
 use skep_model::engine::diagnosis::{
-    KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, NodeWarnings, Warning,
+    KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, NodeWarnings, Warning,
 };
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
@@ -32,6 +32,9 @@ const DETACHED_TIMEOUT_SECS: u64 = 1;
 
 /// How long other commands wait for warnings.
 const TIMEOUT_SECS: u64 = 2;
+
+/// How long `init`, `join` and `restore` wait for warnings. A manager first waits for a leader.
+const SETUP_TIMEOUT_SECS: u64 = 15;
 
 /// Interval between requests to a node that has not yet tried to open a new port.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -113,6 +116,15 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
     let findings =
         collect(&ctx.client, &[service], &Filters::default().with("service", id), detached);
     findings.iter().try_for_each(|it| ctx.print_error(&it.as_warning()))
+}
+
+/// Prints the advice for a node that has just entered a swarm.
+pub(super) fn report_setup(ctx: &mut Context) -> Result<(), CliError> {
+    let response = ctx.client.get_within("/skep/warnings?setup=1", SETUP_TIMEOUT_SECS);
+    let NodeWarnings { warnings, .. } = response.unwrap_or_default();
+    // An older daemon ignores the parameter, and sends its other warnings.
+    let mut advice = warnings.iter().filter(|warning| warning.kind == KIND_SETUP);
+    advice.try_for_each(|warning| ctx.warn(&sanitize_problem(warning.details.of(&warning.text))))
 }
 
 /// A warning, and the nodes that have it, as in `node pi1`.

@@ -41,7 +41,7 @@ pub enum RequestError {
     Manager(String),
     /// The join failed, but a retry may succeed; 503.
     #[error("{0}")]
-    Join(String),
+    Join(Problem),
     /// The join was rejected permanently, for example for a wrong token; 400.
     #[error("{0}")]
     JoinRefused(Problem),
@@ -117,7 +117,9 @@ impl RequestError {
             Self::Address(error) => error.problem.clone(),
             Self::Backup(problem) => problem.clone().prefixed(CANNOT_RESTORE),
             Self::HasLeader => has_leader(),
-            Self::JoinRefused(problem) | Self::Invalid(problem) => problem.clone(),
+            Self::Join(problem) | Self::JoinRefused(problem) | Self::Invalid(problem) => {
+                problem.clone()
+            }
             _ => Problem::new(self.to_string()),
         }
     }

@@ -25,6 +25,7 @@ pub mod firewall;
 pub mod fixture;
 pub mod floating_ip;
 pub mod host_error;
+pub mod host_network;
 pub mod host_path;
 pub mod image;
 pub mod kind;

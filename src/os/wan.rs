@@ -1,5 +1,6 @@
 //! Socket options for connections that may cross a slow link.
 
+use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::errno::Errno;
@@ -17,4 +18,12 @@ pub fn limit_unsent(fd: BorrowedFd<'_>) {
     let result =
         unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const bytes).cast(), length) };
     log_err!(debug, Errno::result(result), "cannot set TCP_NOTSENT_LOWAT");
+}
+
+/// The bytes written to a TCP socket that the peer has not acknowledged yet.
+pub fn unacknowledged(fd: BorrowedFd<'_>) -> io::Result<usize> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: TIOCOUTQ writes one int to the address given, which lives through the call.
+    Errno::result(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) })?;
+    usize::try_from(bytes).map_err(io::Error::other)
 }

@@ -15,10 +15,14 @@ use skep_model::problem::Details;
 use skep_model::problem::Problem;
 
 use crate::errors::ApiError;
+use crate::request::ApiRequest;
 use crate::respond::Reply;
 
-/// `GET /skep/warnings`.
-pub(super) fn warnings(engine: &dyn Engine) -> Result<Reply, ApiError> {
+/// `GET /skep/warnings`. With `setup`, the advice for a node that has just entered a swarm.
+pub(super) fn warnings(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    if request.query.flag("setup") {
+        return Ok(Reply::json(&diagnosis(engine)?.setup_warnings()?));
+    }
     Ok(Reply::json(&diagnosis(engine)?.warnings()))
 }
 

@@ -124,7 +124,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ContainerStats(name) => stats::get(api, name, request),
         Route::ContainerTop(name) => top::get(engine, name, request),
         Route::Usage => usage::get(engine, request),
-        Route::Warnings => diagnosis::warnings(engine),
+        Route::Warnings => diagnosis::warnings(engine, request),
         Route::CheckMembers => diagnosis::membership(engine),
         Route::CheckProbes => diagnosis::probe(engine),
         Route::ArchiveGet(name) => archive::get(engine, name, request),

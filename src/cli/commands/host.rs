@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skep_model::engine::system::Info;
 use skep_model::error_code::ErrorCode;
+use skep_model::host_network::IPV4_CHECK;
 
 use crate::args::host::{Check, Uninstall};
 use crate::context::{Context, confirm};
@@ -46,6 +47,8 @@ pub(crate) fn check_before_start(
     // The swarm's listen port is configurable and checked separately. The other ports only cause
     // warnings, because a single-node swarm does not need them.
     results.retain(|it| it.name != "port 2377/tcp");
+    // The daemon reports this once the node is in its swarm.
+    results.retain(|it| it.name != IPV4_CHECK);
     let ports = results.iter_mut().filter(|it| it.name.starts_with("port "));
     ports
         .filter(|it| it.verdict == CheckResult::MISSING)

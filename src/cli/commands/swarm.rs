@@ -19,6 +19,7 @@ use crate::context::Context;
 use crate::defaults::DEFAULT_HOST;
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, StartOptions};
+use crate::node_warnings;
 use crate::parse::value;
 use crate::poll::Poller;
 
@@ -102,7 +103,8 @@ pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
     ctx.print(
         "\nTo run a first service, published on port 80 of this host:\n\n    \
          skep service create --name website --publish 80:80 skep/hello\n\n",
-    )
+    )?;
+    node_warnings::report_setup(ctx)
 }
 
 fn initial_spec(args: &Init) -> SwarmSpec {
@@ -212,8 +214,9 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
     ctx.print_line(&format!("This node joined a swarm as a {role}."))?;
     if info.swarm.control_available {
         managers::warn_if_two(ctx, info.swarm.remote_managers.len())?;
+        managers::warn_if_any_lost(ctx, &info.swarm.node_id)?;
     }
-    Ok(())
+    node_warnings::report_setup(ctx)
 }
 
 /// Shows or rotates a join token.

@@ -1,26 +1,33 @@
-//! This node's part of `skep check --cluster`: probes the other nodes and its name servers.
+//! This node's part of `skep check --cluster`: probes the other nodes and its name servers. Also
+//! checks the network of a node that has just entered a swarm.
 //!
 //! **Invariant:** a request names no address. The node probes only the cluster ports of the nodes
 //! that the leader has announced, and the name servers in its own `resolv.conf`.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
 use skep_base::sync::Mutex;
 use skep_host::gossip;
-use skep_host::net::{active_firewall, reachability};
+use skep_host::net::{active_firewall, address, path_mtu, reachability};
+use skep_model::address::host_of;
 use skep_model::engine::diagnosis::{
-    GOSSIP, NO_RESPONSE, NameServerProbe, NodeProbes, NodeWarnings, PortProbe, REFUSED, RPC, TUNNEL,
+    GOSSIP, KIND_SETUP, NO_RESPONSE, NameServerProbe, NodeProbes, NodeWarnings, PortProbe, REFUSED,
+    RPC, TUNNEL, Warning,
 };
+use skep_model::host_network::{no_ipv4, public_cluster_ports};
+use skep_model::problem::Problem;
 use skep_model::protocol::tunnel;
 
+use super::cluster::Cluster;
 use super::membership::Membership;
 use super::node::LocalNode;
 use crate::error::RequestError;
 use crate::handle::{Handle, SwarmState};
 use crate::requests::Request;
 use crate::status::{ProbeTargets, ProxyStatus};
+use crate::storage::identity::Identity;
 
 /// Maximum number of nodes to probe. The others are reported as not checked.
 const PEERS_MAX: usize = 255;
@@ -48,6 +55,36 @@ impl Diagnosis<'_> {
         NodeWarnings { warnings: self.0.warnings(), applied_ports }
     }
 
+    /// The advice for a node that has just entered a swarm.
+    ///
+    /// # Errors
+    /// If this node is in no swarm, or its files cannot be read.
+    pub fn setup_warnings(self) -> Result<NodeWarnings, RequestError> {
+        let identity =
+            Identity::read(self.0.shared.host.data.path()).map_err(RequestError::host)?;
+        let identity = identity.ok_or(RequestError::NoSwarm)?;
+        let mut problems = Vec::from_iter(self.public_ports(&identity));
+        problems.extend(address::is_ipv6_only().then(no_ipv4));
+        let warnings = problems.into_iter().map(|problem| Warning::new(KIND_SETUP, problem));
+        Ok(NodeWarnings { warnings: warnings.collect(), ..NodeWarnings::default() })
+    }
+
+    fn public_ports(self, identity: &Identity) -> Option<Problem> {
+        let listen: SocketAddr = identity.listen.parse().ok()?;
+        let advertised = host_of(&identity.advertise).parse().ok();
+        let advertised = advertised.or_else(|| self.manager_address());
+        let public = address::public_address(listen.ip(), advertised)?;
+        Some(public_cluster_ports(public, listen.port(), !address::is_local(public)))
+    }
+
+    /// The address at which the leader has reached this manager. That of a worker says nothing about
+    /// its ports, because it may belong to a router that forwards none.
+    fn manager_address(self) -> Option<IpAddr> {
+        let view = self.0.view_if_quorum().ok()??;
+        let (node, _) = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node)?;
+        node.address.parse().ok()
+    }
+
     /// Runs all probes.
     ///
     /// # Errors
@@ -62,16 +99,20 @@ impl Diagnosis<'_> {
         let (cluster, needs_proxy) = (cluster.to_string(), self.proxy_status()?.is_needed);
         let firewall = active_firewall().map(|it| it.to_string()).unwrap_or_default();
         let mut result = NodeProbes { rpc_port, needs_proxy, firewall, ..NodeProbes::default() };
+        result.is_ipv6_only = address::is_ipv6_only();
         let mut probes: Vec<Probe<'_>> = Vec::new();
+        // The index of each RPC probe in `result.ports`, and its target.
+        let mut rpc_targets = Vec::new();
         for server in reachability::name_servers() {
             let addr = server.to_string();
             result.name_servers.push(NameServerProbe { addr, error: String::new() });
             probes.push(Box::pin(reachability::query((server, 53).into())));
         }
         for (node, rpc) in peers.into_iter().take(PEERS_MAX) {
+            rpc_targets.push((result.ports.len(), rpc));
             let mut target = |purpose: &str, port| {
                 let (node, purpose) = (node.to_string(), purpose.to_owned());
-                result.ports.push(PortProbe { node, purpose, port, error: String::new() });
+                result.ports.push(PortProbe { node, purpose, port, ..PortProbe::default() });
                 SocketAddr::new(rpc.ip(), port)
             };
             probes.push(Box::pin(reachability::connect(target(RPC, rpc.port()))));
@@ -82,7 +123,14 @@ impl Diagnosis<'_> {
         }
         let servers = result.name_servers.iter_mut().map(|it| &mut it.error);
         let errors = servers.chain(result.ports.iter_mut().map(|it| &mut it.error));
-        errors.zip(run(probes)).for_each(|(slot, error)| *slot = error);
+        for (error, outcome) in errors.zip(run(probes)) {
+            *error = outcome.err().map(|error| describe(&error)).unwrap_or_default();
+        }
+        rpc_targets.retain(|(index, _)| result.ports[*index].error.is_empty());
+        let mtus = run(rpc_targets.iter().map(|(_, rpc)| path_mtu::find_black_hole(*rpc)));
+        for ((index, _), mtu) in rpc_targets.iter().zip(mtus) {
+            result.ports[*index].path_mtu = mtu.unwrap_or_default();
+        }
         Ok(result)
     }
 
@@ -91,19 +139,16 @@ impl Diagnosis<'_> {
     }
 }
 
-/// Returns the error of each probe, in order; empty for a probe that succeeded.
-fn run(probes: Vec<Probe<'_>>) -> Vec<String> {
+/// Runs the probes concurrently, and returns their results in order.
+fn run<F: Future>(probes: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let _guard = PROBING.lock();
     let executor = smol::LocalExecutor::new();
-    let (mut probes, mut errors) = (probes.into_iter().peekable(), Vec::new());
+    let (mut probes, mut results) = (probes.into_iter().peekable(), Vec::new());
     while probes.peek().is_some() {
         let batch: Vec<_> = probes.by_ref().take(PROBES_MAX).map(|it| executor.spawn(it)).collect();
-        for task in batch {
-            let result = smol::block_on(executor.run(task));
-            errors.push(result.err().map(|error| describe(&error)).unwrap_or_default());
-        }
+        results.extend(batch.into_iter().map(|task| smol::block_on(executor.run(task))));
     }
-    errors
+    results
 }
 
 fn describe(error: &io::Error) -> String {

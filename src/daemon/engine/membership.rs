@@ -82,8 +82,8 @@ impl Membership for Handle {
 
     fn join(&self, mut request: JoinRequest) -> Result<Role, RequestError> {
         // The error is retryable, because avahi-daemon may not have started yet.
-        request.advertise =
-            mdns::resolve_advertise_address(&request.advertise).map_err(RequestError::Join)?;
+        request.advertise = mdns::resolve_advertise_address(&request.advertise)
+            .map_err(|reason| RequestError::Join(reason.into()))?;
         self.send_request(|reply_tx| Request::Join { request, reply_tx })
     }
 

@@ -9,11 +9,13 @@ use std::time::Duration;
 use async_io::Timer;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::error_chain;
-use skep_host::net::address;
+use skep_host::net::{address, path_mtu};
 use skep_host::peers::{self, DialError, JoinCredentials, PORT, resolve};
 use skep_host::pki::{Credentials, NodeKey};
 use skep_logic::manager::wire;
+use skep_model::host_network::small_path_mtu;
 use skep_model::node::Role;
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::Refusal;
 use skep_model::security::join_token::JoinToken;
 use skep_os::clock;
@@ -75,7 +77,7 @@ impl Host {
             let mut given = [&request.advertise, &request.listen].into_iter();
             match given.find_map(|text| address::interface_without_address(text)) {
                 Some(interface) => {
-                    RequestError::Join(format!("interface {interface} has no address yet"))
+                    RequestError::Join(format!("interface {interface} has no address yet").into())
                 }
                 None => RequestError::Invalid(reason.into()),
             }
@@ -107,7 +109,7 @@ impl Host {
                 "Timeout was reached before node joined{}. Nothing was changed on this machine: try \
                  again",
                 last_error.take()
-            )))
+            ).into()))
         };
         let response = smol::future::or(joining, timeout).await.flatten();
         if !matches!(response, Err(RequestError::Join(_))) {
@@ -169,7 +171,7 @@ async fn join_any(
                 Ok(issued) => return Ok(issued),
                 Err(JoinError::Resolve(err)) => {
                     retryable |= !matches!(err, peers::ResolveError::InvalidAddress(_));
-                    failed = failed.or(Some(error_chain::format(&err)));
+                    failed = failed.or(Some(Problem::from_error(&err)));
                 }
                 // An earlier attempt succeeded but its response was lost, and its node has since
                 // been removed.
@@ -178,15 +180,22 @@ async fn join_any(
                 )) => {
                     *key = new_key()?;
                     busy = true;
-                    failed = Some(error_chain::format(&err));
+                    failed = Some(Problem::from_error(&err));
+                }
+                Err(JoinError::PathMtu(problem)) => {
+                    retryable = true;
+                    failed = Some(problem);
                 }
                 Err(JoinError::Redirected(err)) => {
                     retryable = true;
-                    failed = Some(format!(
-                        "{manager} redirects to the leader, but {}. Each manager needs an \
+                    failed = Some(
+                        format!(
+                            "{manager} redirects to the leader, but {}. Each manager needs an \
                          --advertise-addr that this node can reach",
-                        error_chain::format(&err)
-                    ));
+                            error_chain::format(&err)
+                        )
+                        .into(),
+                    );
                 }
                 Err(JoinError::Dial(err)) => {
                     busy |= matches!(
@@ -197,7 +206,7 @@ async fn join_any(
                         }
                     );
                     retryable |= !is_final(&err);
-                    failed = Some(error_chain::format(&err));
+                    failed = Some(Problem::from_error(&err));
                 }
             }
         }
@@ -206,7 +215,7 @@ async fn join_any(
             return Err(if retryable {
                 RequestError::Join(reason)
             } else {
-                RequestError::JoinRefused(reason.into())
+                RequestError::JoinRefused(reason)
             });
         }
         last_error.set(failed.map_or_else(String::new, |reason| format!(" ({reason})")));
@@ -229,6 +238,20 @@ enum JoinError {
     Dial(DialError),
     /// The leader is unreachable at the address that another manager has named.
     Redirected(DialError),
+    /// The connection stalled, because large packets do not reach the manager.
+    PathMtu(Problem),
+}
+
+/// Tests the path MTU if the manager accepted the connection and the call then broke.
+async fn diagnose(err: DialError) -> JoinError {
+    if let DialError::Connection { address, .. }
+    | DialError::ResponseTimeout { address }
+    | DialError::NotANode { address, .. } = err
+        && let Some(mtu) = path_mtu::find_black_hole(address).await
+    {
+        return JoinError::PathMtu(small_path_mtu(&address.ip().to_string(), mtu));
+    }
+    JoinError::Dial(err)
 }
 
 async fn join_via(
@@ -269,7 +292,7 @@ async fn join_via(
             {
                 return Err(JoinError::Redirected(err));
             }
-            (None, Some(err)) => return Err(JoinError::Dial(err)),
+            (None, Some(err)) => return Err(diagnose(err).await),
             (None, None) => {
                 let name = format!("{manager} (port {PORT})");
                 return Err(JoinError::Resolve(peers::ResolveError::InvalidAddress(name)));

@@ -12,6 +12,7 @@ use nix::sys::socket::{
 };
 use skep_base::collections::BTreeMap;
 use skep_model::error_code::{CodedError, ErrorCode};
+use skep_model::host_network::is_public;
 
 use crate::netlink::is_floating_label;
 
@@ -301,6 +302,36 @@ fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+/// Whether the host has a default route for IPv6 but none for IPv4. A host without a network has
+/// neither.
+#[must_use]
+pub fn is_ipv6_only() -> bool {
+    let ipv6_source = || {
+        let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).ok()?;
+        // Connecting a datagram socket sends nothing.
+        socket.connect((Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 1), 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    default_route_ip().is_none() && ipv6_source().is_some_and(is_global)
+}
+
+/// A public address at which the internet reaches a node that listens on `listen` and that the
+/// other nodes know as `advertised`.
+///
+/// A global IPv6 address counts only if the node advertises it, listens on it or has no IPv4. Most
+/// home networks assign one to every host, behind a router that drops inbound connections.
+#[must_use]
+pub fn public_address(listen: IpAddr, advertised: Option<IpAddr>) -> Option<IpAddr> {
+    let mut local = vec![listen];
+    if listen.is_unspecified() {
+        let counts_ipv6 = is_ipv6_only();
+        let all = advertise_candidates().into_iter().map(|(_, ip)| ip);
+        local = all.filter(|ip| ip.is_ipv4() || counts_ipv6 || Some(*ip) == advertised).collect();
+    }
+    let forwarded = advertised.filter(|ip| !is_local(*ip));
+    local.into_iter().chain(forwarded).find(|ip| is_public(*ip))
 }
 
 #[cfg(test)]

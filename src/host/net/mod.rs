@@ -35,6 +35,7 @@ mod mtu;
 mod names;
 mod netns;
 mod nft;
+pub mod path_mtu;
 mod ports;
 pub(crate) mod probe;
 mod program;

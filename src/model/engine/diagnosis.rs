@@ -17,6 +17,9 @@ pub const KIND_KILL_SWITCH: &str = "kill-switch";
 pub const KIND_STALLED: &str = "stalled";
 /// [`Warning::kind`]: the node cannot rename a bind source that services have left.
 pub const KIND_OUTDATED_COPY: &str = "outdated-copy";
+/// [`Warning::kind`]: advice that `init`, `join` and `restore` print once. The daemon sends only
+/// these warnings if the query has `setup=1`, and never otherwise.
+pub const KIND_SETUP: &str = "setup";
 /// [`Warning::kind`]: any other problem.
 pub const KIND_OTHER: &str = "other";
 
@@ -98,6 +101,8 @@ engine! {
         omit {
             /// The node's firewall, if it blocks inbound connections by default.
             firewall: String,
+            /// The node has a default route only for IPv6.
+            is_ipv6_only: bool = "IsIPv6Only",
         }
     }
 
@@ -109,7 +114,11 @@ engine! {
             purpose: String,
             port: u16,
         }
-        omit { error: String }
+        omit {
+            error: String,
+            /// A packet size that reaches the RPC port, if full-size packets are silently lost.
+            path_mtu: u16 = "PathMTU",
+        }
     }
 
     /// The result of a query to a name server.

@@ -239,7 +239,7 @@ impl Membership for FakeEngine {
     }
 
     fn join(&self, _request: JoinRequest) -> Result<Role, RequestError> {
-        Err(RequestError::Join("the fake engine cannot join".to_owned()))
+        Err(RequestError::Join("the fake engine cannot join".into()))
     }
 
     fn unlock(&self, _key: UnlockKey) -> Result<(), RequestError> {

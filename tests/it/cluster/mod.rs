@@ -56,6 +56,7 @@ mod pull_progress;
 mod quorum;
 mod recovery;
 mod secrets;
+mod setup_warnings;
 mod shutdown;
 mod standby;
 mod standby_age;

@@ -28,6 +28,7 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::hooks::Hooks;
 use crate::json;
+use crate::node_warnings;
 use crate::output::age;
 use crate::output::atomic_file::AtomicFile;
 use crate::poll::Poller;
@@ -158,6 +159,7 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
     if let Some(warning) = address_warning(&ctx.client.get::<Vec<Node>>("/nodes")?, &id) {
         ctx.print_error(&warning)?;
     }
+    node_warnings::report_setup(ctx)?;
     ctx.print_line(
         "\nOther changes since the backup are lost: repeat them, including node removals and token \
          rotations. Then take a new backup. 'skep restore --status' shows the current state.",

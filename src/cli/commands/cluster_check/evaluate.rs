@@ -3,6 +3,7 @@
 use skep_base::duration::format_duration;
 use skep_base::units::human_size_3;
 use skep_model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
+use skep_model::host_network::{IPV4_CHECK, no_ipv4, small_path_mtu};
 use skep_model::problem::Problem;
 use skep_model::status::warned_service;
 
@@ -27,6 +28,8 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
     versions(&mut findings, cluster, nodes);
     if !responders.is_empty() {
         ports::evaluate(&mut findings, &responders);
+        path_mtus(&mut findings, nodes);
+        ipv4(&mut findings, &responders);
         clocks(&mut findings, &responders);
         disks(&mut findings, &responders);
         problems::of_usage(&mut findings, &responders);
@@ -79,6 +82,11 @@ fn quorum(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) 
         return findings.pass("quorum", &format!("the cluster has a leader; {text}"));
     }
     let text = format!("this manager knows no leader; {text}, and {} are needed", count / 2 + 1);
+    if let Some(remedy) =
+        managers().filter(|it| is_unreachable(it)).find_map(|it| mtu_remedy(it, nodes))
+    {
+        return findings.add("quorum", Failed, "", &text, remedy);
+    }
     let remedy = Problem::default()
         .mention(
             "Start or unlock the other managers and allow 2377/tcp between them. If they are lost \
@@ -95,16 +103,18 @@ const fn is_unreachable(node: &CheckedNode) -> bool {
 
 fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
     for node in nodes {
+        // No node can be removed without a leader.
         let has_successor = is_unreachable(node)
+            && cluster.has_quorum
             && nodes
                 .iter()
                 .any(|it| it.member.hostname == node.member.hostname && it.report.is_ok());
         let mut add = |verdict, text: &str, mut remedy: Problem| {
-            if has_successor {
-                let remove = format!("skep node rm {}", node.member.id);
-                remedy = remedy
-                    .mention(" If another node of its name replaces it, run", remove)
-                    .advise(".");
+            if let Some(lower_mtu) = mtu_remedy(node, nodes).filter(|_| verdict == Failed) {
+                remedy = lower_mtu;
+            } else if has_successor {
+                let words = " If another node of its name replaces it, run";
+                remedy = with_removal(remedy, words, node, &node.member.id);
             }
             findings.add("nodes", verdict, &node.name, text, remedy);
         };
@@ -116,9 +126,10 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             Err(Unchecked::Unreachable(_)) if is_down => add(
                 Failed,
                 "down, so nothing was checked",
-                start("the machine and its daemon")
-                    .mention("), or remove the node with", "skep node rm NODE")
-                    .advise("."),
+                match start("the machine and its daemon") {
+                    start if has_successor => start.advise(")."),
+                    start => with_removal(start, "), or remove the node with", node, "NODE"),
+                },
             ),
             Err(Unchecked::Unreachable(reason)) => add(
                 Failed,
@@ -152,6 +163,53 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
         let text = "outbound-only, so inbound ports are expected to be closed; only 2377/tcp and \
                     7947/tcp to the managers are needed";
         findings.add("nodes", Info, &node.name, text, "");
+    }
+}
+
+/// Appends the commands that remove a node, which they name as `argument`. The leader refuses to
+/// remove a manager.
+fn with_removal(remedy: Problem, words: &str, node: &CheckedNode, argument: &str) -> Problem {
+    let (demote, remove) =
+        (format!("skep node demote {argument}"), format!("skep node rm {argument}"));
+    if node.member.is_manager {
+        remedy.mention(words, demote).mention(" and then", remove).advise(".")
+    } else {
+        remedy.mention(words, remove).advise(".")
+    }
+}
+
+/// The source, the target and the MTU of each path that loses full-size packets.
+fn small_paths(nodes: &[CheckedNode]) -> impl Iterator<Item = (&CheckedNode, &CheckedNode, u16)> {
+    nodes.iter().flat_map(move |source| {
+        let probes = source.report.iter().flat_map(|report| &report.probes.ports);
+        probes.filter(|probe| probe.path_mtu != 0).filter_map(move |probe| {
+            let target = nodes.iter().find(|node| node.member.id == probe.node)?;
+            Some((source, target, probe.path_mtu))
+        })
+    })
+}
+
+/// The remedy for a node that is cut off by a small path MTU, and not by a firewall.
+fn mtu_remedy(node: &CheckedNode, nodes: &[CheckedNode]) -> Option<Problem> {
+    let (source, target, mtu) = small_paths(nodes).find(|(source, target, _)| {
+        [source, target].iter().any(|end| end.member.id == node.member.id)
+            && [source, target].iter().any(|end| end.member.is_manager)
+    })?;
+    Some(small_path_mtu(&target.name, mtu).prefixed(format!("On {}, ", source.name)))
+}
+
+fn path_mtus(findings: &mut Findings, nodes: &[CheckedNode]) {
+    for (source, target, mtu) in small_paths(nodes) {
+        let mut remedy = small_path_mtu(&target.name, mtu).separated_by("");
+        let cause = std::mem::take(&mut remedy.cause);
+        findings.add("path MTU", Failed, &source.name, &cause, remedy);
+    }
+}
+
+/// A cluster without outbound access may be what the user wants, so this never fails.
+fn ipv4(findings: &mut Findings, nodes: &[Responder<'_>]) {
+    for (node, _) in nodes.iter().filter(|(_, report)| report.probes.is_ipv6_only) {
+        findings.add_reported(IPV4_CHECK, Warning, &node.name, &no_ipv4());
     }
 }
 

@@ -121,7 +121,11 @@ impl Findings {
         remedy: &str,
     ) {
         let (text, remedy) = (sanitize(text), sanitize(remedy));
-        let is_same = |row: &Row| (row.check, row.verdict, &row.text) == (check, verdict, &text);
+        // The commands that remove a node depend on its role and its ID.
+        let is_same = |row: &Row| {
+            (row.check, row.verdict, &row.text) == (check, verdict, &text)
+                && (check != "nodes" || row.remedy == remedy)
+        };
         let index = self.rows.iter().position(is_same).unwrap_or(self.rows.len());
         if index == self.rows.len() {
             self.rows.push(Row { check, verdict, nodes: Vec::new(), name: None, text, remedy });

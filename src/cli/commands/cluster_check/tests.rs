@@ -24,13 +24,14 @@ impl Fixture {
                     node: to.to_string(),
                     purpose: purpose.to_owned(),
                     port,
-                    error: String::new(),
+                    ..PortProbe::default()
                 })
             };
             let probes = NodeProbes {
                 rpc_port: 2377,
                 needs_proxy: true,
                 firewall: String::new(),
+                is_ipv6_only: false,
                 ports: (0..count).filter(|to| *to != index).flat_map(probes).collect(),
                 name_servers: vec![NameServerProbe { addr: "10.0.0.1".into(), error: "".into() }],
             };
@@ -267,6 +268,43 @@ fn an_unreachable_node_may_have_been_replaced_by_one_of_its_name() {
 }
 
 #[test]
+fn a_manager_is_demoted_before_its_removal() {
+    let mut fixture = Fixture::new(4);
+    for node in &mut fixture.nodes[1..3] {
+        (node.report, node.member.is_down) = (Err(Unchecked::Unreachable(String::new())), true);
+    }
+    fixture.nodes[2].member.is_manager = true;
+    let text = fixture.render();
+    assert!(text.contains("node with 'skep node rm NODE'."), "{text}");
+    assert!(text.contains("with 'skep node demote NODE' and then 'skep node rm NODE'."), "{text}");
+    fixture.nodes[3].member.hostname = "n2".to_owned();
+    let text = fixture.render();
+    assert!(text.contains("run 'skep node demote 2' and then 'skep node rm 2'."), "{text}");
+    fixture.cluster.has_quorum = false;
+    assert!(!fixture.render().contains("node rm"), "{}", fixture.render());
+}
+
+#[test]
+fn a_small_path_mtu_is_not_blamed_on_a_firewall() {
+    for (has_quorum, is_down, responds) in
+        [(true, false, false), (true, true, false), (true, true, true), (false, false, false)]
+    {
+        let mut fixture = Fixture::new(2);
+        fixture.cluster.has_quorum = has_quorum;
+        fixture.report(0).probes.ports[0].path_mtu = 1400;
+        let node = &mut fixture.nodes[1];
+        (node.member.is_down, node.member.is_manager) = (is_down, true);
+        if !responds {
+            node.report = Err(Unchecked::Unreachable("timeout".to_owned()));
+        }
+        let text = fixture.render();
+        assert!(text.contains("n0: the path MTU to n1 is too small"), "{text}");
+        let mut remedies = text.lines().filter(|line| line.contains("-> "));
+        assert!(remedies.all(|it| it.contains("'ip link set dev INTERFACE mtu 1400'")), "{text}");
+    }
+}
+
+#[test]
 fn warnings_and_name_servers() {
     assert_cases(&[
         (3, |it| it.warn(1, KIND_DISK, "x"), &["disk space FAILED n1 (5GB free): low disk"]),
@@ -282,6 +320,7 @@ fn warnings_and_name_servers() {
             &[r"node warnings FAILED n1: a\u001b[2J\nb\tc"],
         ),
         (3, |it| it.warn(1, "a future kind", "x"), &["node warnings FAILED n1: x"]),
+        (3, |it| it.report(1).probes.is_ipv6_only = true, &["IPv4 warning n1: the host has no"]),
         (3, |it| it.report(1).probes.name_servers.clear(), &["DNS warning n1: no name server"]),
         (
             3,

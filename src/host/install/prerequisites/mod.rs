@@ -16,10 +16,11 @@ use nix::errno::Errno;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use skep_base::error_chain;
 use skep_base::units::human_size;
+use skep_model::host_network::{IPV4_CHECK, no_ipv4};
 
 use crate::install::systemd;
-use crate::net::NftError;
 use crate::net::probe::{self, ProbeResults};
+use crate::net::{NftError, address};
 use crate::runtime::RuntimeError;
 use crate::runtime::cgroup::Cgroups;
 use crate::runtime::preflight::{runc_version, try_overlay};
@@ -106,6 +107,9 @@ pub fn run_checks(data_root: &Path, with_ports: bool) -> Vec<Finding> {
         Err(error) => {
             findings.push(Finding::from_result::<&str, _>("network namespaces", Err(error)))
         }
+    }
+    if address::is_ipv6_only() {
+        findings.push(Finding::new(IPV4_CHECK, Verdict::Warning, no_ipv4().to_string()));
     }
     // systemd starts the daemon from this exact path on every boot.
     if systemd::is_booted() {
