@@ -1,6 +1,9 @@
 //! Tests registry mirrors, and that stored manifests are not downloaded again.
 
+use std::cell::Cell;
+use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use serde_json::json;
 use skep_host::images::{ImageStore, Mirror, RegistryConfig, host_platform};
@@ -148,4 +151,24 @@ fn stored_manifests_are_resolved_with_head_only() {
     state.lock().unwrap().1 = 405;
     pull(&store, &name).0.unwrap();
     assert_eq!(methods(), "HEAD GET");
+}
+
+#[test]
+fn a_lookup_may_wait_for_a_slow_mirror_but_not_for_a_refusing_registry() {
+    enter_private_network();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mirror = format!("127.0.0.1:1=http://{}", silent.local_addr().unwrap());
+    let (dir, mirrors) = (TempDir::new(), vec![Mirror::parse(&mirror).unwrap()]);
+    let config = RegistryConfig { mirrors, read_timeout: Duration::from_millis(100), ..config() };
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+    for (image, has_slow_mirror) in [("127.0.0.1:1/a:1", true), ("127.0.0.1:2/a:1", false)] {
+        let was_slow = Cell::new(false);
+        let must_wait = || {
+            was_slow.set(true);
+            true
+        };
+        let result = store.distribution(&Reference::parse(image).unwrap(), None, &must_wait);
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
+        assert_eq!(was_slow.get(), has_slow_mirror, "{image}");
+    }
 }
