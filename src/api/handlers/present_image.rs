@@ -35,6 +35,18 @@ enum Policy {
     Never,
 }
 
+impl Policy {
+    fn parse(text: &str) -> Result<Option<Self>, ApiError> {
+        match text {
+            "" => Ok(None),
+            "loaded" => Ok(Some(Self::Loaded)),
+            "missing" => Ok(Some(Self::Missing)),
+            "never" => Ok(Some(Self::Never)),
+            other => Err(ApiError::invalid(format!("invalid presentImage '{other}'"))),
+        }
+    }
+}
+
 /// The survey of the latest deploy, so that it asks the nodes once and not once for each service.
 #[derive(Default)]
 pub(crate) struct LastSurvey(Mutex<(String, Arc<Survey>)>);
@@ -60,13 +72,7 @@ pub(super) fn resolve(
     service: Option<&Service>,
     template: &mut TaskSpec,
 ) -> Result<Option<String>, ApiError> {
-    let policy = match request.query.text("presentImage") {
-        "" => return Ok(None),
-        "loaded" => Policy::Loaded,
-        "missing" => Policy::Missing,
-        "never" => Policy::Never,
-        other => return Err(ApiError::invalid(format!("invalid presentImage '{other}'"))),
-    };
+    let Some(policy) = Policy::parse(request.query.text("presentImage"))? else { return Ok(None) };
     let Some(requested) = image_of(template) else { return Ok(None) };
     let tag = requested.clone().without_digest();
     let engine = api.engine.as_ref();

@@ -77,8 +77,8 @@ impl Diagnosis<'_> {
         Some(public_cluster_ports(public, listen.port(), !address::is_local(public)))
     }
 
-    /// The address at which the leader has reached this manager. That of a worker says nothing about
-    /// its ports, because it may belong to a router that forwards none.
+    /// The address at which the leader has reached this manager. That of a worker says nothing
+    /// about its ports, because it may belong to a router that forwards none.
     fn manager_address(self) -> Option<IpAddr> {
         let view = self.0.view_if_quorum().ok()??;
         let (node, _) = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node)?;

@@ -5,9 +5,9 @@
 //! the timeouts and retries of a pull.
 //!
 //! Slow failures are remembered, so that a deploy waits once for each registry and not once for
-//! each service. A registry that did not respond is not asked with the same timeouts again. One that
-//! kept responding with an error is asked without retries, because another repository or login may
-//! work.
+//! each service. A registry that did not respond is not asked with the same timeouts again. One
+//! that kept responding with an error is asked without retries, because another repository or login
+//! may work.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -35,8 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A probe that takes longer has no result.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Returns the largest of [`SIZES`] that reaches the TCP listener at `address`, if full-size packets
-/// do not. Returns `None` if they do, or if the listener cannot be tested.
+/// Returns the largest of [`SIZES`] that reaches the TCP listener at `address`, if full-size
+/// packets do not. Returns `None` if they do, or if the listener cannot be tested.
 pub async fn find_black_hole(address: SocketAddr) -> Option<u16> {
     let result = with_timeout(PROBE_TIMEOUT, Box::pin(probe(address))).await?;
     result.inspect_err(|err| log::debug!("cannot test the path MTU to {address}: {err}")).ok()?
