@@ -8,6 +8,9 @@
 //! value and stops the task early, which is safe. An older leader would not wait long enough, so no
 //! lease is extended below [`EXTENDED_LEVEL`].
 //!
+//! From [`RUN_LEVEL`] on, the label [`LABEL_RUN_LEASE`] extends the lease of a scheduled run in the
+//! same way.
+//!
 //! All spans count from the node's last contact with the leader:
 //!
 //! ```text
@@ -31,6 +34,15 @@ pub const EXTENDED_LEVEL: u32 = 11;
 /// The label in [`Task::service_labels`] of a task whose data fails over automatically. Its value
 /// is `true` for a short lease, and `stop_after` for an extended one.
 pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
+
+/// The feature level at which scheduled runs get an extended lease.
+pub const RUN_LEVEL: u32 = 13;
+
+/// How long a scheduled run continues without a leader. That covers a paused VM, and an election.
+pub const RUN_STOP_AFTER: Span = Span::from_secs(15);
+
+/// The label in [`Task::service_labels`] with the `stop_after` of a scheduled run.
+const LABEL_RUN_LEASE: &str = "skep.run.lease";
 
 /// The limit of `stop_after`, and of the grace period, in an extended lease. A manual promotion has
 /// to wait for both, so longer ones are cut to this.
@@ -129,7 +141,14 @@ impl Task {
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         match self.spec.on_disconnect {
-            OnDisconnect::Stop => Some(Lease::short(&self.spec)),
+            OnDisconnect::Stop => {
+                let stop_after =
+                    self.service_labels.get(LABEL_RUN_LEASE).and_then(|it| parse_span(it));
+                Some(
+                    stop_after
+                        .map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)),
+                )
+            }
             OnDisconnect::Keep => self.standby_lease(),
         }
     }
@@ -143,6 +162,13 @@ impl Task {
     pub fn standby_lease(&self) -> Option<Lease> {
         let stop_after = parse_span(self.service_labels.get(LABEL_FENCED)?);
         Some(stop_after.map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)))
+    }
+
+    /// Extends the lease of a task with `on_disconnect=stop`, or makes it short.
+    pub fn set_run_lease(&mut self, stop_after: Option<Span>) {
+        self.service_labels.remove(LABEL_RUN_LEASE);
+        let label = stop_after.map(|it| (LABEL_RUN_LEASE.to_owned(), format_span(it)));
+        self.service_labels.extend(label);
     }
 
     pub fn set_standby_lease(&mut self, lease: Option<Lease>) {

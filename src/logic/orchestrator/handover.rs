@@ -5,9 +5,9 @@
 //! successor reports `Ready`. With start-first, the successor may start as soon as it has a node.
 //! All of this follows from the tasks in the store, so a new leader continues a handover.
 //!
-//! A drain hands over the only replica of a Compose service in the same way, always stop-first
-//! ([`is_leaving`]). A successor that fails to prepare is retried with the restart backoff. If no
-//! node can take the successor, as with local data, there is nothing to prepare and the replica stops.
+//! A drain hands over the replicas of a start-first service, and the only replica of a Compose
+//! service, in the same way ([`is_leaving`]). A successor that fails is retried with the restart
+//! backoff. If no node can take the successor, as with local data, the replica stops at once.
 //!
 //! Outside a stop-first update, a task that shares nothing with a stopping task of its slot does
 //! not wait out that task's stop grace period ([`may_overlap`]).
@@ -38,12 +38,16 @@ pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {
         && (!tx.is_lost(task) || volumes::is_on_claimed_node(tx, task))
 }
 
-/// Whether a drain keeps this task until its successor is prepared.
+/// Whether a drain keeps this task until its successor is prepared or, with start-first, runs.
 pub(super) fn is_leaving(tx: &Transaction<'_>, task: &Task) -> bool {
     let node = task.node.and_then(|id| tx.store.node(id));
+    let hands_over = || match tx.service().spec.mode {
+        Mode::Replicated { replicas: 1 } if task.kind().is_compose() => true,
+        Mode::Replicated { .. } => update::starts_first(tx),
+        Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => false,
+    };
     node.is_some_and(|it| it.spec.availability == Availability::Drain)
-        && task.kind().is_compose()
-        && tx.service().spec.mode == (Mode::Replicated { replicas: 1 })
+        && hands_over()
         && restart::may_reschedule(tx.service())
         && is_serving(tx, task)
         && !tx.is_lost(task)
@@ -69,10 +73,14 @@ pub(super) fn replace_leaving(tx: &mut Transaction<'_>) {
     }
 }
 
-/// Stops the leaving tasks whose successors have found no node, or may already start.
+/// Stops the leaving tasks whose successors have found no node or, with stop-first, may already start.
 pub(super) fn stop_leaving(tx: &mut Transaction<'_>) {
     let store = tx.store;
-    let is_preparing = |it: &Task| it.is_assigned() && it.desired < TaskState::Running;
+    let is_awaited = |tx: &Transaction<'_>, it: &Task| {
+        let is_starting =
+            || it.is_active() && !tx.is_lost(it) && !is_leaving(tx, it) && update::starts_first(tx);
+        it.is_assigned() && (it.desired < TaskState::Running || is_starting())
+    };
     // The successor of a member gets its node only when the owner has left.
     let awaits_owner = |member: &Task| {
         let mut tasks = member.node.into_iter().flat_map(|node| store.tasks_of_node(node));
@@ -82,7 +90,7 @@ pub(super) fn stop_leaving(tx: &mut Transaction<'_>) {
     };
     for ids in tx.slots().occupied.values() {
         let tasks = || ids.iter().filter_map(|id| tx.task(*id));
-        if !tasks().any(is_preparing) {
+        if has_leaving(tx, ids) && !tasks().any(|it| is_awaited(tx, it)) {
             let leaving = tasks().filter(|it| is_leaving(tx, it) && !awaits_owner(it));
             for id in Vec::from_iter(leaving.map(|it| it.id)) {
                 tx.set_desired(id, TaskState::Shutdown);
@@ -143,8 +151,7 @@ pub(super) fn take_over(tx: &mut Transaction<'_>, task: &Task, old: &[TaskId]) -
         .iter()
         .any(|id| tx.task(*id).is_some_and(|it| it.container_id() == task.container_id()));
     // If both do not fit on the node at once, start-first would wait forever.
-    let starts_first =
-        !is_restart && !task.is_sole_replica && !has_leaving(tx, old) && update::starts_first(tx);
+    let starts_first = !is_restart && !task.is_sole_replica && update::starts_first(tx);
     if starts_first && tx.nodes().fits_without_replacing(task) {
         return true;
     }

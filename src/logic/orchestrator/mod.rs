@@ -53,7 +53,7 @@ pub(crate) use self::volumes::{
 pub struct ServiceState {
     /// When each task with desired state `Ready` may be promoted to `Running`.
     start_times: BTreeMap<TaskId, Time>,
-    /// For `on_disconnect=stop` tasks: when their node was first seen down or removed.
+    /// For jobs and `on_disconnect=stop` tasks: when their node was first seen down or removed.
     down_since: BTreeMap<TaskId, Time>,
     /// Tasks on down nodes that already got a replacement.
     replaced: BTreeSet<TaskId>,
@@ -184,7 +184,7 @@ fn reconcile_slots(
     restart::replace_exited(tx, service_state, wake);
     restart::end_backoff(tx, service_state);
     moves::stop_tasks(tx);
-    schedule::stop_stuck_tasks(tx);
+    schedule::stop_stuck_tasks(tx, service_state, wake);
     match tx.service().spec.mode {
         _ if tx.service().awaits_schedule() => {}
         Mode::Replicated { replicas } => {

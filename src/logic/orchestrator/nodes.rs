@@ -1,8 +1,8 @@
 //! Handles tasks whose node is drained, no longer suitable, removed, down or back.
 //!
 //! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
-//!   two may overlap. A drain leaves a task to the move of its volume, if there is one, and a single
-//!   Compose replica to [`handover`].
+//!   two may overlap. A drain leaves a task to the move of its volume, if there is one, and a
+//!   start-first or single Compose replica to [`handover`].
 //! * **Disk full:** a task that is still being prepared moves, if a node with space can run it.
 //! * **Removed:** the task is orphaned and replaced immediately. With `on_disconnect=stop`, that
 //!   happens only after the worker's lease, because the node may still be running it.
@@ -20,6 +20,8 @@
 //!   worker's lease plus a margin, when the lost task is dead.
 //! * A task on the node that holds its volume stays desired, even if outdated. Its replacement
 //!   waits for that node and shows why.
+//! * A job's task is replaced only after [`JOB_RETURN_TIMEOUT`], because the replacement would repeat
+//!   its work. If the replacement loses the slot, it stays in the history.
 //! * A global service's task cannot move, so it stays. So does one that a user has stopped on its node.
 //! * As in Swarm, a task with restart condition `none` is not replaced.
 //!
@@ -47,6 +49,9 @@ use crate::store::Store;
 /// The tasks of a node that has been down this long are orphaned ([`orphan_all`]; swarmkit
 /// `dispatcher` defaultNodeDownPeriod).
 pub(crate) const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
+
+/// How long a job's task may be on a silent node before the leader gives it up.
+pub(super) const JOB_RETURN_TIMEOUT: Span = Span::from_secs(60);
 
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,7 +261,13 @@ pub(super) fn reconcile_lost(
             stop_redundant(tx, service_state, wake, &active);
             active.retain(|it| tx.task(it.id).is_some_and(Task::is_active));
         }
-        if active.iter().any(|it| it.reachability == Reachability::Lost) {
+        let mut lost = active.iter().filter(|it| it.reachability == Reachability::Lost);
+        // The replacement of a task with a lease is created at once, and waits for the lease.
+        let is_replaceable = |it: &ActiveTask| {
+            tx.task(it.id).is_some_and(Task::stops_on_disconnect)
+                || !is_awaited_job(tx, service_state, wake, it.id)
+        };
+        if lost.any(is_replaceable) {
             replace_lost(tx, service_state, *key, &active);
         }
     }
@@ -266,6 +277,41 @@ pub(super) fn reconcile_lost(
     };
     service_state.return_deadlines.retain(|id, _| is_away(id));
     service_state.interrupted.retain(is_away);
+}
+
+/// Whether a job's task on a down node may still be running, and the leader waits for its return.
+pub(super) fn is_awaited_job(
+    tx: &Transaction<'_>,
+    service_state: &mut ServiceState,
+    wake: &mut WakeTime,
+    id: TaskId,
+) -> bool {
+    let Some(task) = tx.task(id).filter(|task| may_have_run_job(task)) else { return false };
+    let node = task.node.and_then(|node| tx.store.node(node));
+    if service_state.interrupted.contains(&id)
+        || node.is_none_or(|node| node.spec.availability == Availability::Drain)
+    {
+        return false;
+    }
+    let now = tx.now.mono;
+    let end = lease_expiry(tx, service_state, id)
+        .unwrap_or_else(|| *service_state.down_since.entry(id).or_insert(now) + JOB_RETURN_TIMEOUT);
+    if now < end {
+        wake.at(end);
+    }
+    now < end
+}
+
+/// Whether this is a job's task that its node was told to start. The report may still be missing.
+fn may_have_run_job(task: &Task) -> bool {
+    task.is_assigned() && task.desired == TaskState::Complete
+}
+
+/// Stops a task that has lost its slot. An unused one leaves no history, unless it is an attempt
+/// of a job.
+fn withdraw(tx: &mut Transaction<'_>, id: TaskId, is_unused: bool) {
+    let is_removed = is_unused && !tx.task(id).is_some_and(may_have_run_job);
+    tx.set_desired(id, if is_removed { TaskState::Remove } else { TaskState::Shutdown });
 }
 
 fn active_task(
@@ -334,7 +380,7 @@ fn stop_redundant(
             let is_unstarted =
                 it.state < TaskState::Starting && it.reachability == Reachability::Reachable;
             let unused = !it.outdated && (is_unstarted || position > index);
-            tx.set_desired(it.id, if unused { TaskState::Remove } else { TaskState::Shutdown });
+            withdraw(tx, it.id, unused);
         }
         return;
     }
@@ -351,8 +397,7 @@ fn stop_redundant(
         let survivor = group().rfind(|it| is_running(it)).or_else(|| group().find(|it| it.adopted));
         let Some(survivor) = survivor.or_else(|| group().next()) else { continue };
         for it in group().filter(|it| it.id != survivor.id) {
-            let started = it.state >= TaskState::Starting;
-            tx.set_desired(it.id, if started { TaskState::Shutdown } else { TaskState::Remove });
+            withdraw(tx, it.id, it.state < TaskState::Starting);
         }
     }
 }

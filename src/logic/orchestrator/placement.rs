@@ -51,12 +51,9 @@ pub(super) fn place_tasks(tx: &mut Transaction<'_>) -> bool {
         return false;
     }
     tx.recount_nodes();
-    let starts_first = update::starts_first(tx);
-    if !starts_first {
-        discount_predecessors(tx, &slots);
-    }
+    discount_predecessors(tx, &slots);
     // Start-first gives up a running task only if no other slot is about to free a place.
-    let shares_nodes = starts_first && !tx.service().spec.mode.is_global();
+    let shares_nodes = update::starts_first(tx) && !tx.service().spec.mode.is_global();
     let mut changing: Vec<SlotKey> = slots.occupied.keys().copied().collect();
     changing.retain(|key| shares_nodes && is_changing(tx, &slots.occupied[key]));
     let mut has_pending = false;
@@ -182,19 +179,18 @@ fn is_changing(tx: &Transaction<'_>, slot: &[TaskId]) -> bool {
     })
 }
 
-/// Leaves tasks that are about to be replaced out of the spread, so that an update evens it out. They
+/// Leaves tasks that are about to be replaced out of the spread, so that an update keeps it even. They
 /// still count toward a limit of replicas per node, because they stay if their successors fail.
 fn discount_predecessors(tx: &mut Transaction<'_>, slots: &Slots) {
-    if tx.service().spec.task.placement.max_replicas > 0 {
-        return;
-    }
     for ids in slots.occupied.values().filter(|ids| ids.len() > 1) {
         let tasks = ids.iter().filter_map(|id| tx.task(*id));
-        let successors = tasks.filter(|task| task.is_active() && task.desired < TaskState::Running);
-        let old = successors.flat_map(|task| handover::predecessors(tx, ids, task));
-        let old: Vec<Task> = old.filter_map(|id| tx.task(id)).cloned().collect();
-        for task in old {
-            tx.nodes().put(&Task { desired: TaskState::Shutdown, ..task });
+        let successors = tasks.filter(|task| task.is_active() && !tx.is_outdated(task));
+        let old: Vec<TaskId> =
+            successors.flat_map(|task| handover::predecessors(tx, ids, task)).collect();
+        for id in old {
+            if let Some(task) = tx.task(id).cloned() {
+                tx.nodes().discount(&task);
+            }
         }
     }
 }

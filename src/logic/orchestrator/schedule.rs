@@ -16,7 +16,7 @@ use skep_model::service::{JobStatus, Runs, Service, ServiceSpec};
 use skep_model::task::{Task, TaskState};
 
 use super::transaction::Transaction;
-use super::{ServiceState, WakeTime, jobs};
+use super::{ServiceState, WakeTime, jobs, nodes};
 use crate::store::Store;
 
 /// A run counts as missed this long after its due time.
@@ -120,14 +120,21 @@ pub(super) fn advance(
 }
 
 /// Gives up the tasks that would keep a run from ending. An update leaves assigned tasks alone.
-pub(super) fn stop_stuck_tasks(tx: &mut Transaction<'_>) {
+pub(super) fn stop_stuck_tasks(
+    tx: &mut Transaction<'_>,
+    state: &mut ServiceState,
+    wake: &mut WakeTime,
+) {
     let Some(runs) = tx.service().runs() else { return };
     for id in tx.tasks_of(tx.service().id) {
         let Some(task) = tx.task(id).filter(|it| it.is_active()) else { continue };
         let is_down = task.node.is_some_and(|it| tx.node_state(it) == NodeState::Down);
         if !task.is_assigned() && (is_down || tx.is_outdated(task)) {
             tx.set_desired(id, TaskState::Remove);
-        } else if is_down && (task.stops_on_disconnect() || runs.is_overdue) {
+        } else if is_down
+            && (task.stops_on_disconnect() || runs.is_overdue)
+            && !nodes::is_awaited_job(tx, state, wake, id)
+        {
             tx.set_desired(id, TaskState::Shutdown);
         }
     }

@@ -12,6 +12,7 @@ use skep_base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::entry::Change;
+use skep_model::lease::{RUN_LEVEL, RUN_STOP_AFTER};
 use skep_model::node::{NodeDescription, NodeState};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::resource::Resource;
@@ -313,6 +314,8 @@ impl<'a> Transaction<'a> {
             not_before: (delay > Span::ZERO).then(|| Wall(wall.0.saturating_add(delay.0))),
             ..image_volumes::next_task(&self.data, service, slot)
         };
+        let is_run = service.spec.schedule.is_some() && task.stops_on_disconnect();
+        task.set_run_lease((is_run && level >= RUN_LEVEL).then_some(RUN_STOP_AFTER));
         super::standby::prepare_task(self, &mut task);
         task
     }

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use skep_base::collections::BTreeMap;
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::Wall;
 use skep_model::node::Availability;
@@ -29,6 +29,8 @@ pub(crate) struct Overlay<'a> {
     active: BTreeMap<(ServiceId, NodeId), u64>,
     /// Tasks that differ from the table; `None` holds no resources.
     tasks: BTreeMap<TaskId, Option<Task>>,
+    /// The active tasks that do not count for the spread.
+    discounted: BTreeMap<(ServiceId, NodeId), BTreeSet<TaskId>>,
     group: Option<Group>,
     memory_policy: MemoryPolicy,
 }
@@ -64,6 +66,7 @@ impl<'a> Overlay<'a> {
             modified: BTreeMap::new(),
             active: BTreeMap::new(),
             tasks: BTreeMap::new(),
+            discounted: BTreeMap::new(),
             group: None,
             memory_policy: MemoryPolicy::Prefer,
         }
@@ -81,6 +84,15 @@ impl<'a> Overlay<'a> {
         self.release_task(task.id);
         if is_placed(task) {
             self.add_task(task);
+        }
+    }
+
+    /// Leaves a task out of the spread. It keeps its resources, and counts toward the limit of
+    /// replicas per node.
+    pub(crate) fn discount(&mut self, task: &Task) {
+        if let Some(node) = task.node.filter(|_| is_placed(task) && is_active(task)) {
+            self.discounted.entry((task.service, node)).or_default().insert(task.id);
+            self.group = None;
         }
     }
 
@@ -131,6 +143,12 @@ impl<'a> Overlay<'a> {
     fn active(&self, service: ServiceId, node: NodeId) -> u64 {
         let modified = self.active.get(&(service, node)).copied();
         modified.unwrap_or_else(|| self.nodes.active(service, node))
+    }
+
+    /// The tasks of the service that count for the spread.
+    fn spread(&self, service: ServiceId, node: NodeId) -> u64 {
+        let discounted = self.discounted.get(&(service, node)).map_or(0, BTreeSet::len);
+        self.active(service, node).saturating_sub(discounted as u64)
     }
 
     /// Assigns the task to the best node and picks its generic resources.
@@ -242,7 +260,7 @@ impl<'a> Overlay<'a> {
         let spread = &task.spec.placement.spread;
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {
-                let service_tasks = self.active(task.service, *id);
+                let service_tasks = self.spread(task.service, *id);
                 tree.insert(&info.node, spread, service_tasks, self.rank(*id, task));
             }
         }
@@ -267,7 +285,7 @@ impl<'a> Overlay<'a> {
             is_disk_full: loads.is_disk_full(node),
             lacks_memory: !loads.has_memory(info, task.service, self.memory_policy),
             failures: self.nodes.failures(node, task, self.now),
-            service_tasks,
+            service_tasks: self.spread(task.service, node).min(service_tasks),
             tasks: info.tasks,
             memory: loads.used_tenths(node),
             node,

@@ -9,7 +9,7 @@ use skep_model::task::{LEASE, Task, TaskState};
 
 use super::{Harness, SERVICE};
 use crate::data::{NamedMount, named_mounts};
-use crate::orchestrator::{Transaction, handover, jobs, restart, update, volumes};
+use crate::orchestrator::{Transaction, handover, jobs, nodes, restart, update, volumes};
 use crate::scheduler::NodeTable;
 use crate::store::Lease;
 
@@ -18,6 +18,12 @@ impl Harness {
         let node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
         let state = |id| self.states.get(&id).copied().unwrap_or(NodeState::Unknown);
         node.is_some_and(|id| states.contains(&state(id)))
+    }
+
+    fn is_awaited_job(&self, task: &Task) -> bool {
+        let since = self.service_state.down_since.get(&task.id);
+        task.desired == TaskState::Complete
+            && since.is_some_and(|since| self.now < *since + nodes::JOB_RETURN_TIMEOUT)
     }
 
     fn tasks_by_slot(&self) -> BTreeMap<(u64, Option<NodeId>), Vec<&Task>> {
@@ -67,6 +73,7 @@ impl Harness {
             );
             let lost = active()
                 .filter(|it| self.is_node_in(it, &[NodeState::Down]) && !is_retained(it))
+                .filter(|it| !self.is_awaited_job(it))
                 .count();
             let moves = !service.spec.mode.is_global() && up_to_date().count() > 0;
             let never_restarts = service.spec.task.restart.condition == RestartCondition::None;

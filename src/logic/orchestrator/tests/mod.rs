@@ -29,6 +29,7 @@ mod invariants;
 mod overlap;
 mod placement;
 mod property;
+mod spread;
 mod volumes;
 
 use std::fmt::Write as _;
@@ -610,6 +611,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, drain, drain_lost, failover, failure, global, history, home, global_port, host_port, jobs, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
+    adoption, attempts, backoff, drain, drain_lost, drain_start_first, failover, failure, global, history, home, global_port, host_port, jobs, jobs_paused, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
     update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }
