@@ -108,6 +108,7 @@ impl Host {
         let net = Arc::new(net);
         net.watch_table().or_fatal("cannot monitor the nftables rules")?;
         let proxy_config = DataplaneConfig {
+            tunnel_ip: None,
             exec_root: exec.path().to_owned(),
             data_root: Some(data.path().to_owned()),
             build: build_id(&exe)?,

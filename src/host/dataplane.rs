@@ -5,6 +5,7 @@
 //! the client owns only a connection, and starts a new proxy if the old one has died.
 //! [`Dataplane::set_routes`] takes the full table and sends the difference.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -45,6 +46,8 @@ pub struct DataplaneConfig {
     /// The daemon's data root, from which the proxy derives what the packet rules redirect to it.
     /// Without it, the proxy serves only published ports.
     pub data_root: Option<PathBuf>,
+    /// The address on which a new proxy accepts other nodes. `None` is every address.
+    pub tunnel_ip: Option<IpAddr>,
     /// The program to start, `skep` itself.
     pub binary: PathBuf,
     /// This build's name. A proxy from another build is replaced by takeover.
@@ -188,6 +191,23 @@ impl Dataplane {
         }
     }
 
+    /// Closes the proxy's ports, and lets its connections finish for up to `grace`. Then stops it,
+    /// which closes the rest.
+    pub fn shutdown_within(config: DataplaneConfig, grace: Duration) -> Result<(), DataplaneError> {
+        let Some(mut dataplane) = Self::connect(config.clone())? else { return Ok(()) };
+        let Some(watch) = dataplane.connection.take() else { return Ok(()) };
+        dataplane.shutdown(true)?;
+        // The connection closes when the proxy exits.
+        if matches!(watch.channel.recv(Deadline::after(grace)), Err(ControlError::Disconnected)) {
+            return Ok(());
+        }
+        match Self::connect(config) {
+            Err(DataplaneError::Control(ControlError::Disconnected)) | Ok(None) => Ok(()),
+            Ok(Some(dataplane)) => dataplane.shutdown(false),
+            Err(err) => Err(err),
+        }
+    }
+
     /// Runs `work`, retrying with a new proxy if the current one has died.
     fn with_retry<T>(
         &mut self,
@@ -291,6 +311,9 @@ impl Dataplane {
         command.arg("--build").arg(&config.build);
         if let Some(data_root) = &config.data_root {
             command.arg("--data-root").arg(data_root);
+        }
+        if let Some(ip) = config.tunnel_ip {
+            command.arg("--tunnel-ip").arg(ip.to_string());
         }
         if takeover {
             command.arg("--takeover");

@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use nix::errno::Errno;
 use nix::sys::epoll::EpollFlags;
 
+use crate::limit_warning::{Limit, LimitWarning};
 use crate::net::injector::Injector;
 use crate::poller::Poller;
 use crate::routing::{Routes, Target};
@@ -28,8 +29,11 @@ pub(super) struct Context {
     pub(super) injector: Injector,
     pub(super) admission: Admission,
     pub(super) limits: Limits,
+    pub(super) limit_warning: LimitWarning,
     /// The host's address as seen by its tasks. Unspecified if no task traffic is redirected.
     pub(super) gateway: Ipv4Addr,
+    /// The address of the tunnel port. `None` is every address.
+    pub(super) tunnel_ip: Option<IpAddr>,
     /// Microseconds since the start, read once per loop iteration.
     pub(super) now: u64,
     /// The loop iteration counter.
@@ -46,11 +50,31 @@ impl Context {
             injector: Injector::default(),
             admission: Admission { flows_max: limits.flows, ..Admission::default() },
             limits,
+            limit_warning: LimitWarning::default(),
             gateway: Ipv4Addr::UNSPECIFIED,
+            tunnel_ip: None,
             now: 0,
             iteration: 0,
             draining: false,
         })
+    }
+
+    /// Makes each published TCP port listen if a task can answer, and refuse clients otherwise.
+    pub(super) fn update_listening(&mut self) {
+        self.routes.ports.update_listening(&self.poller, self.admission.client_interest());
+    }
+
+    /// Tells the user that a connection has been refused or delayed.
+    pub(super) fn report_limit(&self, limit: Limit) {
+        self.limit_warning.report(limit, self.limits.flows, self.now);
+    }
+
+    /// Whether a new flow would exceed the limit. If so, reports that.
+    pub(super) fn is_full(&self) -> bool {
+        if self.admission.is_full() {
+            self.report_limit(Limit::Node);
+        }
+        self.admission.is_full()
     }
 
     /// The address to dial the local `task` from; `None` means the gateway's.

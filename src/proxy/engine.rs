@@ -109,6 +109,7 @@ impl Engine {
         deadline: Deadline,
     ) -> nix::Result<()> {
         self.floating_ip.set_exec_root(path.parent());
+        self.cx.limit_warning.set_exec_root(path.parent());
         self.dns.netns_dir = path.with_file_name("netns");
         self.control.listen(&self.cx, listener, path, deadline)
     }
@@ -117,6 +118,8 @@ impl Engine {
     pub(super) fn run(&mut self) -> nix::Result<()> {
         let started = Instant::now();
         let mut events = vec![EpollEvent::empty(); EVENTS_MAX];
+        // Until the takeover was confirmed, the previous proxy accepted on the same sockets.
+        self.cx.update_listening();
         while !self.is_finished() {
             if self.cx.admission.take_changed() {
                 self.tunnels.update_interest(&self.cx);
@@ -220,6 +223,7 @@ impl Engine {
         match command {
             Command::ApplyRoutes(table, version) => {
                 let applied = self.apply_routes(table, version);
+                self.cx.update_listening();
                 self.control.respond(key, Message::Applied(applied));
             }
             Command::SetIdentity(identity) => {
@@ -247,6 +251,10 @@ impl Engine {
                 self.control.respond(key, Message::Peers(Peers { peers: self.tunnels.stats() }));
             }
             Command::HandOver => {
+                self.cx
+                    .routes
+                    .ports
+                    .listen_on_all(&self.cx.poller, self.cx.admission.client_interest());
                 let sockets = self.cx.routes.ports.sockets().chain(self.redirect.sockets());
                 self.control.hand_over(
                     &self.cx,
@@ -310,6 +318,7 @@ impl Engine {
         dns.on_timers(cx);
         tunnels.on_timers(cx);
         tcp.reset_replaced(cx, tunnels);
+        tcp.probe_ports(cx, tunnels);
         tcp.handle_stream_events(cx, tunnels);
         for incoming in tcp.take_incoming_datagrams() {
             udp.add_incoming(cx, incoming);

@@ -35,6 +35,7 @@ mod control;
 mod dns;
 mod engine;
 mod floating_ip;
+mod limit_warning;
 mod net;
 mod poller;
 mod redirect;

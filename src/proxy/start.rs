@@ -4,7 +4,7 @@
 //! failed. The daemon thus learns the result from the exit status, and no zombie is left.
 
 use std::io::{Read, Write};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -37,11 +37,9 @@ use crate::context::{Context, Limits};
 use crate::control::Control;
 use crate::dns::Dns;
 use crate::engine::Engine;
+use crate::limit_warning::FLOWS_MAX;
 use crate::net::pump::PIPES_MAX;
 use crate::redirect::Redirect;
-
-/// Default limit on TCP connections. A low descriptor limit reduces it.
-const FLOWS_MAX: usize = 65_536;
 
 /// Default limit on UDP sessions.
 const SESSIONS_MAX: usize = 8_192;
@@ -69,6 +67,10 @@ struct Args {
     /// the daemon's data root; enables forwarding between its tasks
     #[argh(option)]
     data_root: Option<PathBuf>,
+
+    /// address on which to accept other nodes (default: all)
+    #[argh(option)]
+    tunnel_ip: Option<IpAddr>,
 
     /// file that lists the host's DNS servers
     #[argh(option, default = "PathBuf::from(\"/etc/resolv.conf\")")]
@@ -261,6 +263,7 @@ fn serve(args: &Args, ready: impl FnOnce()) -> Result<(), StartError> {
     lock_used_code();
     let mut cx =
         Context::new(raise_limits(args)?).map_err(syscall_error("create an epoll instance"))?;
+    cx.tunnel_ip = args.tunnel_ip;
     let redirect = Redirect::new(&mut cx, args.data_root.as_deref().map(Names::new));
     let dns = Dns::new(args.resolv_conf.clone());
     let deadline = Deadline::after(TAKEOVER_TIMEOUT);

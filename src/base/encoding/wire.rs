@@ -86,6 +86,8 @@ impl Kind {
     pub const GENERATION: Self = Self(76);
     /// The last received gossip keys.
     pub const GOSSIP_KEYS: Self = Self(77);
+    /// The subnets that the host has been on.
+    pub const HOST_SUBNETS: Self = Self(78);
     /// The mapping from names to images.
     pub const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.

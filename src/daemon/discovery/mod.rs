@@ -29,13 +29,14 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
 use skep_host::net::address::{all_addresses, has_carrier};
+use skep_logic::dispatcher::LocalAddress;
 use skep_logic::store::Store;
 use skep_logic::worker::Worker;
 use skep_model::address::host_of;
 use skep_model::load::NodeLoad;
 use skep_model::protocol::peer::ManagerAddress;
 
-use self::address::LocalAddress;
+use self::address::{Detection, Detector};
 use self::beacons::BeaconSchedule;
 pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
@@ -83,9 +84,11 @@ pub(crate) struct Discovery {
     gossip: Option<Gossip>,
     /// The previous instance. Its thread may be waiting for the disk, and holds the port.
     stopping: Option<Gossip>,
-    /// This node's RPC address.
+    detector: Detector,
+    local: Option<LocalAddress>,
+    /// The RPC address at which other nodes reach this one.
     address: Option<SocketAddr>,
-    /// The interface that last had that address. A DHCP client removes it when the carrier is lost.
+    /// The interface that last had the local address. A DHCP client removes it when the carrier is lost.
     interface: Option<String>,
     /// The gossip address advertised to peers.
     advertised: Option<SocketAddr>,
@@ -111,6 +114,8 @@ impl Discovery {
                 StoredGossip::default()
             });
         Self {
+            detector: Detector::load(&host),
+            local: None,
             host,
             node,
             gossip: None,
@@ -140,8 +145,14 @@ impl Discovery {
         self.gossip.as_ref().map(Gossip::changes)
     }
 
-    pub(crate) const fn local_address(&self) -> Option<SocketAddr> {
-        self.address
+    pub(crate) const fn local_address(&self) -> Option<&LocalAddress> {
+        self.local.as_ref()
+    }
+
+    /// The RPC address at which other nodes reach this one, according to `store`.
+    pub(crate) fn reached_at(&self, store: Option<&Store>) -> Option<SocketAddr> {
+        let stored = store.and_then(|store| store.node(self.node));
+        Some(self.local.as_ref()?.reached_at(stored.map(AsRef::as_ref)))
     }
 
     /// When each node was last seen. Omits nodes that were never seen, or not for a long time.
@@ -193,6 +204,7 @@ impl Discovery {
             self.apply_keys();
         }
         self.look_up_hostnames(now, known, rpc);
+        self.address = self.reached_at(known.store);
         let has_peers = known.store.is_none_or(|store| store.nodes().nth(1).is_some());
         let advertise = self.address.map(|it| SocketAddr::new(it.ip(), PORT));
         let advertise = advertise.filter(|_| has_peers && !self.keyring.keys().is_empty());
@@ -308,10 +320,13 @@ impl Discovery {
         rpc: &mut Rpc,
     ) {
         let stored = known.store.and_then(|store| store.node(self.node)?.address.parse().ok());
-        let detected =
-            address::detect(identity, &self.host.state_writer, stored, self.peer_ips(known));
-        let Some(LocalAddress { address, configured }) = detected else { return };
-        let previous = self.address.replace(address);
+        let peers = self.peer_ips(known);
+        let Some(Detection { local, configured }) = self.detector.detect(identity, stored, peers)
+        else {
+            return;
+        };
+        let address = local.reached_at(None);
+        let previous = self.local.replace(local).map(|it| it.reached_at(None));
         let owner = all_addresses().into_iter().find(|(_, ip)| *ip == address.ip());
         let last = self.interface.take().filter(|_| previous == Some(address));
         self.interface = owner.map(|(interface, _)| interface).or(last);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use skep_host::dataplane::{Dataplane, DataplaneConfig};
 use skep_host::install::prerequisites;
 use skep_host::net::Net;
+use skep_host::net::connection_limits;
 use skep_host::pki::Credentials;
 use skep_host::{floating_ip, usage};
 use skep_logic::image_gc;
@@ -154,7 +155,9 @@ impl LocalNode for Handle {
         let blocked =
             self.shared.host.net.owners_without_tunnel().into_iter().map(kill_switch_warning);
         let stalled = self.stalls().into_iter().map(|text| Warning::new(KIND_STALLED, text));
+        let limits = connection_limits::warnings(&self.shared.host.proxy_config.exec_root);
         network
+            .chain(limits.map(|problem| Warning::new(KIND_OTHER, problem)))
             .chain(ports)
             .chain(blocked)
             .chain(stalled)

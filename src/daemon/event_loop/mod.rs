@@ -314,7 +314,7 @@ impl EventLoop {
 
     fn refresh_address(&mut self) {
         self.discovery.refresh_address(&mut self.identity, known_nodes(&self.node), &mut self.rpc);
-        self.feedback.extend(self.discovery.local_address().map(Input::LocalAddress));
+        self.feedback.extend(self.discovery.local_address().cloned().map(Input::LocalAddress));
     }
 
     /// Must be called whenever the credentials, the roots or the removed nodes may have changed.

@@ -137,7 +137,7 @@ impl EventLoop {
             id: self.identity.node,
             address: self
                 .discovery
-                .local_address()
+                .reached_at(None)
                 .map_or_else(|| self.identity.advertise.clone(), |it| it.to_string()),
             description: node_info::cached_description(
                 &self.host.info.description,
@@ -149,7 +149,7 @@ impl EventLoop {
     }
 
     /// Ends the loop, so that this worker can start again as the manager of a backup.
-    fn restore(&mut self, request: Box<RestoreRequest>, reply_tx: Responder<NodeId>) {
+    fn restore(&mut self, mut request: Box<RestoreRequest>, reply_tx: Responder<NodeId>) {
         match self.survivor() {
             Ok(_) if self.stopping.is_some() || self.exit.is_some() => {
                 reply(&reply_tx, Err(RequestError::Stopping))
@@ -157,7 +157,13 @@ impl EventLoop {
             Ok(node) if node.id != request.survivor.id => {
                 reply(&reply_tx, Err(RequestError::AlreadySwarm))
             }
-            Ok(_) => self.exit = Some(Exit::Restore(request, reply_tx)),
+            Ok(_) => {
+                // Behind NAT, only the backup knows this worker's public address.
+                if let Some(address) = self.discovery.reached_at(Some(&request.store)) {
+                    request.survivor.address = address.to_string();
+                }
+                self.exit = Some(Exit::Restore(request, reply_tx));
+            }
             Err(error) => reply(&reply_tx, Err(error)),
         }
     }
@@ -231,7 +237,7 @@ impl EventLoop {
             }
         }
         peers.remove(&self.identity.node);
-        let rpc_port = self.discovery.local_address().map_or(0, |address| address.port());
+        let rpc_port = self.discovery.reached_at(None).map_or(0, |address| address.port());
         ProbeTargets { rpc_port, peers, gossip_keys: self.discovery.keys() }
     }
 }

@@ -82,7 +82,8 @@ impl EventLoop {
             }
             RpcEvent::RelayPaths { node, address, responder } => {
                 let records = self.node.worker().mesh_records();
-                respond(&responder, mesh::rpc_paths(self.identity.node, (node, address), records)?);
+                let (local, listen_ip) = (self.identity.node, self.identity.listen_ip());
+                respond(&responder, mesh::rpc_paths(local, listen_ip, (node, address), records)?);
             }
             RpcEvent::LocalStateRequest { epoch, responder } => {
                 respond(&responder, self.node.local_state(epoch))

@@ -5,8 +5,9 @@
 use std::sync::Arc;
 
 use skep_base::collections::BTreeSet;
-use skep_base::id::{NodeId, TaskId};
+use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
+use skep_host::dataplane::DataplaneConfig;
 use skep_host::net::address;
 use skep_logic::worker::Worker;
 use skep_logic::worker::io::{Config, Input, Output, RecoveredContainer};
@@ -25,7 +26,7 @@ use crate::event_log::EventLog;
 use crate::host::{Host, random_seed};
 use crate::sink::Sink;
 use crate::storage::mesh_cache::{MeshCache, VirtualIps};
-use crate::storage::records;
+use crate::storage::{identity, records};
 
 /// Delay before the mesh cache is written, which batches route changes. The write cannot wait for
 /// shutdown, because the daemon may be killed.
@@ -55,10 +56,11 @@ impl LocalWorker {
     /// when its record is unreadable.
     pub(crate) fn start(
         host: &Host,
-        node: NodeId,
+        identity: &identity::Identity,
         events: Sink<ExecutorEvent>,
         stored_task: impl Fn(TaskId) -> Option<Task>,
     ) -> Result<Self, Fatal> {
+        let node = identity.node;
         let boot_id = clock::boot_id().or_fatal("cannot read the boot id")?;
         let runner = Arc::new(ActionRunner::new(host, boot_id));
         let now = host.clock.now();
@@ -100,9 +102,10 @@ impl LocalWorker {
         let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
         queue.push(Input::Interfaces(address::interface_addresses()));
         queue.push(Input::Tick);
-        let proxy =
-            ProxyClient::start(host.proxy_config.clone(), Arc::clone(&host.net), events.clone())
-                .or_fatal("cannot start the proxy thread")?;
+        let proxy_config =
+            DataplaneConfig { tunnel_ip: identity.listen_ip(), ..host.proxy_config.clone() };
+        let proxy = ProxyClient::start(proxy_config, Arc::clone(&host.net), events.clone())
+            .or_fatal("cannot start the proxy thread")?;
         *host.rebind.lock() = Some(proxy.rebinder());
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())

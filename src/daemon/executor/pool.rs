@@ -119,6 +119,7 @@ impl ActionPool {
     ) {
         let lane = match action {
             Action::Prepare(_) => LaneKind::Create,
+            Action::CheckConnections { .. } => LaneKind::Signal,
             Action::Stop | Action::Kill if record.is_none() => LaneKind::Signal,
             Action::Start { .. }
             | Action::Stop

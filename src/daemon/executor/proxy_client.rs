@@ -46,6 +46,10 @@ enum ProxyRequest {
         generation: u64,
         table: Arc<RouteTable>,
     },
+    /// Apply the current table without its published ports and its floating IP.
+    ClosePorts {
+        generation: u64,
+    },
     Identity(Identity),
     /// The host's addresses may have changed.
     AddressesChanged,
@@ -105,6 +109,13 @@ impl ProxyClient {
             log::error!("the proxy cannot serve all published ports: {err}");
         }
         let sent = self.requests.send(ProxyRequest::Table { generation, table });
+        log_unsent!(error, sent, "the proxy client thread has exited");
+    }
+
+    /// Stops accepting clients, but keeps the routes between tasks. The result arrives as for
+    /// [`Self::set_routes`].
+    pub(crate) fn close_ports(&self, generation: u64) {
+        let sent = self.requests.send(ProxyRequest::ClosePorts { generation });
         log_unsent!(error, sent, "the proxy client thread has exited");
     }
 
@@ -207,6 +218,11 @@ impl ProxyClientThread {
                             self.identity = Some(identity);
                             changed |= self.dataplane.is_some();
                         }
+                    }
+                    ProxyRequest::ClosePorts { generation } => {
+                        self.generation = generation;
+                        Arc::make_mut(&mut self.table).remove_ingress();
+                        changed = true;
                     }
                     ProxyRequest::Table { generation, table } => {
                         (self.generation, self.table) = (generation, table);

@@ -27,6 +27,7 @@ use super::error::{Fatal, OrFatal, RequestError, reply};
 use super::event::Event;
 use super::event_loop::{EventLoop, Exit, Threads};
 use super::executor::local_worker::LocalWorker;
+use super::executor::proxy_client::ProxyClient;
 use super::handle::{Shared, SwarmState};
 use super::host::Host;
 use super::sink::Sink;
@@ -117,8 +118,7 @@ impl Lifecycle<'_> {
         };
         // The daemon may have stopped between enabling autolock and deleting the copies.
         log_err_chain!(error, host.sealed.clear(), "cannot remove the sealed secrets");
-        let worker =
-            LocalWorker::start(host, identity.node, Sink::new(&shared.events), |_task| None)?;
+        let worker = LocalWorker::start(host, identity, Sink::new(&shared.events), |_task| None)?;
         shared.publish(SwarmState::Locked, None);
         (self.start_api)()?;
         Ok(LockedNode { host, shared, identity, keys }.run(worker, self.events).await)
@@ -179,14 +179,18 @@ impl Lifecycle<'_> {
         exit: Exit,
     ) -> Result<ControlFlow<()>, Fatal> {
         self.shared.stop_calls();
+        let has_peers = worker.queue.state().has_peer_routes();
         let (mut actions, proxy) = worker.finish();
-        if let Exit::HostShutdown(reply_tx) = &exit {
-            self.host.stop_tasks_for_shutdown(&mut actions, &proxy, self.events).await;
+        let proxy = if let Exit::HostShutdown(reply_tx) = &exit {
+            self.host.stop_tasks_for_shutdown(&mut actions, proxy, has_peers, self.events).await;
             reply(reply_tx, Ok(()));
-        }
+            None
+        } else {
+            Some(proxy)
+        };
         let stop_threads = || {
             stop_threads();
-            proxy.stop();
+            proxy.into_iter().for_each(ProxyClient::stop);
         };
         let Exit::Leave { reply_tx, mut then_stop } = exit else {
             stop_threads();

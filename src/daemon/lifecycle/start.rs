@@ -41,7 +41,7 @@ pub(super) fn start_node(
     vault: Vault,
 ) -> Result<EventLoop, Fatal> {
     let state = UnlockedState::open(host, shared, identity, vault)?;
-    let worker = LocalWorker::start(host, identity.node, Sink::new(&shared.events), |id| {
+    let worker = LocalWorker::start(host, identity, Sink::new(&shared.events), |id| {
         state.config.manager.as_ref()?.store().task(id).map(|task| (**task).clone())
     })?;
     state.into_event_loop(host, shared, worker).map_err(|failed| failed.0)

@@ -8,6 +8,7 @@ use skep_host::dataplane::Dataplane;
 use skep_host::pki::Credentials;
 use skep_os::entropy;
 
+use super::shutdown::FORWARDING_TIMEOUT;
 use crate::error::{Fatal, OrFatal, RequestError};
 use crate::host::{Host, empty_dir};
 use crate::requests::{InitRequest, check_certificate_lifetime};
@@ -123,10 +124,8 @@ impl Host {
                 .remove(task)
                 .map_err(|err| Fatal::new(format!("cannot remove task {task}"), err))?;
         }
-        let running = Dataplane::connect(self.proxy_config.clone());
-        if let Some(dataplane) = running.or_fatal("cannot reach the proxy")? {
-            dataplane.shutdown(false).or_fatal("cannot stop the proxy")?;
-        }
+        Dataplane::shutdown_within(self.proxy_config.clone(), FORWARDING_TIMEOUT)
+            .or_fatal("cannot stop the proxy")?;
         self.net.teardown_all().or_fatal("cannot remove the network")?;
         self.runtime.purge();
         self.data_store.volumes().forget_claims(&self.data.node());

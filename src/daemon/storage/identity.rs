@@ -1,6 +1,6 @@
 //! The node's identity file, whose presence at startup decides whether the node is in a swarm.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,11 @@ impl Identity {
     pub(crate) fn new(node: NodeId, cluster: ClusterId, advertise: String, listen: String) -> Self {
         let external_address = is_external_address(&advertise);
         Self { node, cluster, advertise, listen, leaving: false, external_address }
+    }
+
+    /// The address of the cluster ports. `None` if they are open on all addresses.
+    pub(crate) fn listen_ip(&self) -> Option<IpAddr> {
+        Some(self.listen.parse::<SocketAddr>().ok()?.ip()).filter(|ip| !ip.is_unspecified())
     }
 
     pub(crate) fn path(data_root: &Path) -> PathBuf {

@@ -1,5 +1,5 @@
 //! The state files with which a restarted node finds its cluster: manager addresses, gossip keys
-//! and peers, and the virtual IPs of services.
+//! and peers, the host's own subnets, and the virtual IPs of services.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,6 +11,7 @@ use skep_base::id::NodeId;
 use skep_host::pki::Credentials;
 use skep_host::secrets::vault;
 use skep_logic::mesh::MeshRecord;
+use skep_model::network::Subnet;
 use skep_model::protocol::peer::{MANAGERS_MAX, ManagerAddress};
 use skep_os::disk::layout::DataRoot;
 use skep_os::disk::state_file::{self, StateFileError};
@@ -23,6 +24,9 @@ const GOSSIP_KEYS_VERSION: u16 = 1;
 
 /// Format version of the virtual IPs file.
 const VIRTUAL_IPS_VERSION: u16 = 1;
+
+/// Format version of the subnets file.
+const SUBNETS_VERSION: u16 = 1;
 
 /// The persisted gossip state, used to find peers after a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +83,20 @@ pub(crate) fn write_gossip(
     write(&gossip_path(data), Kind::GOSSIP_KEYS, GOSSIP_KEYS_VERSION, stored)
 }
 
+fn subnets_path(data: &DataRoot) -> PathBuf {
+    data.node().join("subnets")
+}
+
+/// Reads the subnets that the host has been on, oldest first.
+pub(crate) fn read_subnets(data: &DataRoot) -> Result<Vec<Subnet>, StateFileError> {
+    let stored = state_file::read(&subnets_path(data), Kind::HOST_SUBNETS, SUBNETS_VERSION)?;
+    Ok(stored.unwrap_or_default())
+}
+
+pub(crate) fn write_subnets(data: &DataRoot, subnets: &[Subnet]) -> Result<(), StateFileError> {
+    state_file::write(&subnets_path(data), Kind::HOST_SUBNETS, SUBNETS_VERSION, subnets)
+}
+
 fn virtual_ips_path(data: &DataRoot) -> PathBuf {
     data.node().join("virtual-ips")
 }
@@ -124,6 +142,7 @@ pub(crate) fn has_seen_cluster(data: &DataRoot) -> bool {
 pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&gossip_path(data))?;
     remove_managers(data)?;
+    state_file::remove(&subnets_path(data))?;
     state_file::remove(&virtual_ips_path(data))?;
     state_file::remove(&Credentials::path(data.path()))?;
     vault::remove(data)

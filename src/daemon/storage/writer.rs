@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use skep_base::sync::Mutex;
 use skep_logic::mesh::MeshRecord;
+use skep_model::network::Subnet;
 use skep_model::protocol::peer::ManagerAddress;
 use skep_os::disk::layout::DataRoot;
 use skep_os::disk::state_file::StateFileError;
@@ -57,6 +58,11 @@ impl StateWriter {
     pub(crate) fn queue_gossip(&self, state: StoredGossip, new_keys: bool) {
         let write: Write = Box::new(move |data, sync| node_files::write_gossip(data, &state, sync));
         self.queue("the gossip state", new_keys, write);
+    }
+
+    pub(crate) fn queue_subnets(&self, subnets: Vec<Subnet>) {
+        let write: Write = Box::new(move |data, _| node_files::write_subnets(data, &subnets));
+        self.queue("this host's subnets", true, write);
     }
 
     pub(crate) fn queue_virtual_ips(&self, records: Vec<MeshRecord>, sync: bool) {

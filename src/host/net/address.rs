@@ -13,6 +13,7 @@ use nix::sys::socket::{
 use skep_base::collections::BTreeMap;
 use skep_model::error_code::{CodedError, ErrorCode};
 use skep_model::host_network::is_public;
+use skep_model::network::Subnet;
 
 use crate::netlink::is_floating_label;
 
@@ -261,6 +262,19 @@ pub fn is_local(ip: IpAddr) -> bool {
             IpAddr::V6(ip) => address.as_sockaddr_in6().is_some_and(|it| it.ip() == ip),
         }
     })
+}
+
+/// The IPv4 subnets of this host's interfaces, without loopback and link-local ones.
+#[must_use]
+pub fn own_subnets() -> Vec<Subnet> {
+    let subnets = own_addresses().filter_map(|entry| {
+        let ip = entry.address?.as_sockaddr_in()?.ip();
+        let mask = entry.netmask?.as_sockaddr_in()?.ip();
+        let prefix = u8::try_from(mask.to_bits().count_ones()).ok()?;
+        let is_candidate = is_global(ip.into()) && !is_docker_bridge(&entry.interface_name);
+        is_candidate.then_some(Subnet { base: ip & mask, prefix })
+    });
+    subnets.collect()
 }
 
 /// The advertise address of a host that started without a network, once it can be determined.

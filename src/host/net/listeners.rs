@@ -1,4 +1,5 @@
-//! Finds the sockets and programs that listen on a port of this host, from `/proc`.
+//! Finds the sockets and programs that listen on a port of this host, and the clients of a
+//! container, from `/proc`.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
@@ -38,6 +39,46 @@ fn parse_line(line: &str, port: u16, state: &str) -> Option<ListeningSocket> {
         return None;
     }
     Some(ListeningSocket { address: parse_address(address)?, inode: fields.get(9)?.parse().ok()? })
+}
+
+/// Whether the container of process `pid` has a TCP client that may still expect a response. This
+/// covers every path to it, with or without the proxy. Connections on its loopback do not count, and
+/// neither do those of a container on the host's network.
+#[must_use]
+pub fn has_clients(pid: u32) -> bool {
+    let process = Path::new("/proc").join(pid.to_string());
+    if fs::read_link(process.join("ns/net")).ok() == fs::read_link("/proc/self/ns/net").ok() {
+        return false;
+    }
+    let tables = ["net/tcp", "net/tcp6"].into_iter();
+    let mut tables = tables.filter_map(|table| File::open(process.join(table)).ok());
+    tables.any(|table| lists_client(BufReader::new(table).lines().map_while(Result::ok)))
+}
+
+/// Whether a socket table has a connection to a listening port. The kernel lists the listeners first.
+fn lists_client(lines: impl Iterator<Item = String>) -> bool {
+    const ESTABLISHED: &str = "01";
+    const SYN_RECV: &str = "03";
+    const CLOSE_WAIT: &str = "08";
+    const LISTEN: &str = "0A";
+    let mut listening = Vec::new();
+    for line in lines {
+        let mut fields = line.split_whitespace().skip(1);
+        let Some((address, port)) = fields.next().and_then(|it| it.split_once(':')) else {
+            continue;
+        };
+        match fields.nth(1) {
+            Some(LISTEN) => listening.push(port.to_owned()),
+            Some(ESTABLISHED | SYN_RECV | CLOSE_WAIT)
+                if listening.iter().any(|it| it == port)
+                    && parse_address(address).is_some_and(|it| !it.is_loopback()) =>
+            {
+                return true;
+            }
+            _ => {}
+        }
+    }
+    false
 }
 
 /// The kernel prints an address as 32-bit words in host byte order.

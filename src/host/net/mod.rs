@@ -21,6 +21,7 @@
 //! changes.
 
 pub mod address;
+pub mod connection_limits;
 mod direct;
 mod error;
 pub mod files;

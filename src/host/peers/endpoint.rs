@@ -89,6 +89,25 @@ impl Endpoint {
         (Arc::clone(&current.client), Arc::clone(&current.server))
     }
 
+    /// The configurations for the proxy's tunnels, of which there can be many thousands. They send
+    /// no roots, which the peer would keep for each, and let the proxy encrypt the records itself.
+    ///
+    /// # Errors
+    /// If rustls rejects the key of `credentials`.
+    pub fn tunnel_configs(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<(Arc<ClientConfig>, Arc<ServerConfig>), PkiError> {
+        let certificate = tls::leaf_only(credentials).map_err(|err| unusable(&err))?;
+        let (client, server) = self.configs();
+        let (mut client, mut server) = (ClientConfig::clone(&client), ServerConfig::clone(&server));
+        client.client_auth_cert_resolver = certificate.clone();
+        client.enable_secret_extraction = true;
+        server.cert_resolver = certificate;
+        server.enable_secret_extraction = true;
+        Ok((Arc::new(client), Arc::new(server)))
+    }
+
     pub(super) fn current(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.shared.current.read())
     }
@@ -123,10 +142,7 @@ impl Endpoint {
 
 impl TlsConfigs {
     fn new(credentials: &Credentials, trust: &Trust) -> Result<Self, PkiError> {
-        let failed = |err: rustls::Error| PkiError::Create {
-            what: "a TLS configuration",
-            reason: err.to_string(),
-        };
+        let failed = |err| unusable(&err);
         let client = tls::client(AcceptPolicy::Trusted(trust.clone()), Some(credentials));
         let server = tls::server(trust.clone(), credentials);
         Ok(Self {
@@ -135,4 +151,8 @@ impl TlsConfigs {
             server: Arc::new(server.map_err(failed)?),
         })
     }
+}
+
+fn unusable(err: &rustls::Error) -> PkiError {
+    PkiError::Create { what: "a TLS configuration", reason: err.to_string() }
 }

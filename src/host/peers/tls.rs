@@ -67,6 +67,13 @@ pub(super) fn server(trust: Trust, credentials: &Credentials) -> Result<ServerCo
     Ok(config)
 }
 
+/// Presents the node's certificate without the roots, which only a joining node needs.
+pub(super) fn leaf_only(credentials: &Credentials) -> Result<Arc<SingleCertAndKey>, Error> {
+    let mut key = certified_key(credentials)?;
+    key.cert.truncate(1);
+    Ok(Arc::new(SingleCertAndKey::from(key)))
+}
+
 /// Finds the root with this digest among the peer's certificates.
 pub(super) fn find_pinned_root(
     digest: RootDigest,

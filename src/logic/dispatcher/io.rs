@@ -83,7 +83,7 @@ pub enum Input {
     /// The trust record in the context has changed.
     TrustChanged,
     /// The leader's own address. It has no session that would report it.
-    LocalAddress(SocketAddr),
+    LocalAddress(super::LocalAddress),
     /// An [`Output::UpdateAddress`] has been committed or has failed.
     AddressUpdated(SessionId),
     /// Runs the timers. Send it after every batch of inputs and at the deadline.

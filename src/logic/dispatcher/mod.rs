@@ -9,11 +9,10 @@
 
 mod clones;
 pub mod io;
+mod local_address;
 mod node_log;
 mod session;
 mod task_log;
-
-use std::net::SocketAddr;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
@@ -26,6 +25,7 @@ use skep_model::protocol::peer::{
 
 use self::clones::CloneDetector;
 use self::io::{Context, Input, Output, SessionId, SessionRequest};
+pub use self::local_address::LocalAddress;
 use self::node_log::NodeLog;
 use self::session::Session;
 use self::task_log::TaskLog;
@@ -154,7 +154,7 @@ impl Dispatcher {
                     self.broadcast(&update, None, out);
                 }
             }
-            Input::LocalAddress(address) => self.update_local_address(address, cx.manager, out),
+            Input::LocalAddress(address) => self.update_local_address(&address, cx.manager, out),
             Input::AddressUpdated(id) => {
                 self.updating_local_address &= id.node != self.local;
                 if let Some(session) = self.session(id) {
@@ -308,8 +308,14 @@ impl Dispatcher {
         session.update_address(node, out);
     }
 
-    fn update_local_address(&mut self, to: SocketAddr, manager: &Manager, out: &mut Vec<Output>) {
+    fn update_local_address(
+        &mut self,
+        local: &LocalAddress,
+        manager: &Manager,
+        out: &mut Vec<Output>,
+    ) {
         let Some(node) = manager.store().node(self.local) else { return };
+        let to = local.reached_at(Some(node));
         let (address, manager) = (to.ip().to_string(), Some(to.to_string()));
         if self.updating_local_address || (node.address == address && node.manager == manager) {
             return;

@@ -44,7 +44,8 @@ impl Manager {
         let (node, fence) = (self.config.node, worker.fence());
         let returned = self.needs_merge(node, fence).then(|| ReturningNode {
             id: node,
-            address: self.config.advertise.clone(),
+            // The dispatcher maintains the leader's address.
+            address: String::new(),
             description: description.clone(),
             state: Some(LocalState::new(worker, &[])),
             fence,

@@ -93,8 +93,11 @@ pub(super) fn route(local: NodeId, records: &MeshRecords) -> Option<RelayRoute> 
 
 /// The paths from `local` to `node`, whose best known address is `address`. `None` if a direct
 /// connection is the only one.
+///
+/// `listen_ip` is the address of this node's cluster ports, unless they are open on all.
 pub fn rpc_paths(
     local: NodeId,
+    listen_ip: Option<IpAddr>,
     (node, address): (NodeId, String),
     records: &MeshRecords,
 ) -> Option<RpcPaths> {
@@ -105,8 +108,8 @@ pub fn rpc_paths(
         (NodeAccess::OutboundOnly(_), NodeAccess::Direct) => Some(address),
         (_, NodeAccess::Direct | NodeAccess::Relay) => return None,
     };
-    let own_proxy =
-        (own.access == NodeAccess::Relay).then_some((local, Ipv4Addr::LOCALHOST.into()));
+    let own_ip = listen_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let own_proxy = (own.access == NodeAccess::Relay).then_some((local, own_ip));
     let others = other_nodes(records, local).filter(|it| it.access == NodeAccess::Relay);
     let relays = own_proxy.into_iter().chain(others.map(|it| (it.node, it.address)));
     let relays = relays.map(|(node, ip)| (node, SocketAddr::new(ip, tunnel::PORT))).collect();
@@ -147,7 +150,7 @@ mod tests {
         let mut text = String::new();
         for (from, to) in [(1, 3), (4, 1), (2, 4), (3, 4), (4, 3), (4, 5), (4, 6), (4, 7), (1, 7)] {
             let to_node = (NodeId::new(to), "known".to_owned());
-            let paths = rpc_paths(NodeId::new(from), to_node, &records()).map(|paths| {
+            let paths = rpc_paths(NodeId::new(from), None, to_node, &records()).map(|paths| {
                 (paths.direct, paths.relays.iter().map(|(_, at)| *at).collect::<Vec<_>>())
             });
             writeln!(text, "{from} to {to}: {paths:?}").unwrap();

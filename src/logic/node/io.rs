@@ -1,7 +1,5 @@
 //! A node's inputs and outputs, and what it reads from its host.
 
-use std::net::SocketAddr;
-
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Time;
@@ -15,6 +13,7 @@ use skep_model::security::unlock_key::UnlockKey;
 use crate::command::Command;
 use crate::command::CommandError;
 use crate::command::Reply;
+use crate::dispatcher::LocalAddress;
 use crate::manager::{self, Manager};
 use crate::security::admission::Candidate;
 use crate::trust::{StoredTrust, TrustRecord};
@@ -74,8 +73,8 @@ pub enum Input {
     SessionRefused(Refusal),
     /// The node has persisted a new certificate with this role.
     CertificateRenewed(Role),
-    /// The address at which other nodes reach this one.
-    LocalAddress(SocketAddr),
+    /// The host's address, at first and after each change.
+    LocalAddress(LocalAddress),
     /// [`Environment::description`] may have changed.
     DescriptionChanged,
     Storage(StorageResult),

@@ -203,7 +203,7 @@ impl LocalManager {
             }
             cx.out.push(Output::StoreChanged);
             if let Some(address) = cx.address {
-                self.dispatch(Dispatch::LocalAddress(address), cx);
+                self.dispatch(Dispatch::LocalAddress(address.clone()), cx);
             }
         }
         if let Err(reason) = self.reconcile_security(cx) {

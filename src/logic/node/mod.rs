@@ -22,8 +22,6 @@ mod start_alone;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
-
 use skep_base::id::NodeId;
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Time};
@@ -40,6 +38,7 @@ pub use self::proposals::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use self::quorum::LeaveRefusal;
 use self::role::RoleState;
 use crate::command::Command;
+use crate::dispatcher::LocalAddress;
 use crate::manager::{self, Manager};
 use crate::restore::LocalState;
 use crate::standby;
@@ -71,7 +70,7 @@ pub struct Node {
     /// These two outlive the manager, because their operations do.
     moves: Coordinator,
     standbys: standby::Coordinator,
-    address: Option<SocketAddr>,
+    address: Option<LocalAddress>,
     rng: Rng,
 }
 
@@ -79,7 +78,7 @@ pub struct Node {
 struct Context<'a> {
     now: Now,
     node: NodeId,
-    address: Option<SocketAddr>,
+    address: Option<&'a LocalAddress>,
     worker: &'a mut LocalWorker,
     role: &'a mut RoleState,
     moves: &'a mut Coordinator,
@@ -191,7 +190,7 @@ impl Node {
         match &input {
             Input::Tick => self.worker.queue.run_timers(now.mono),
             Input::CertificateRenewed(role) => self.role.certified = *role,
-            Input::LocalAddress(address) => self.address = Some(*address),
+            Input::LocalAddress(address) => self.address = Some(address.clone()),
             Input::Storage(_) => self.role.job_ended(),
             Input::Stop(reason) => self.worker.session.start_shutdown(now.mono, *reason, is_leader),
             // Managers that were removed together could otherwise elect a leader of their own.
@@ -399,7 +398,7 @@ impl Node {
             Context {
                 now,
                 node: *id,
-                address: *address,
+                address: address.as_ref(),
                 worker,
                 role,
                 moves,

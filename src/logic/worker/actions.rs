@@ -17,7 +17,7 @@ use super::Worker;
 use super::files::FileCache;
 use super::interruptions::is_stopped;
 use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
-use super::next_step::{Step, next_step};
+use super::next_step::{DRAIN_POLL_INTERVAL, Step, next_step};
 use super::owners::Owners;
 use super::task_machine::{ActionKind, DATA_RETRY_MAX, Desired, HostState, TaskMachine};
 use super::writers::{LayerHolders, StoppingWriters, report_wait};
@@ -77,6 +77,9 @@ impl Worker {
                         ActionKind::Start => {
                             let deadline = self.session.start_deadline(state);
                             Some(start(state, now, deadline))
+                        }
+                        ActionKind::CheckConnections => {
+                            Some(Action::CheckConnections { pid: state.pid })
                         }
                         ActionKind::Stop => Some(stop(state, now)),
                         ActionKind::Kill => Some(kill(state, now)),
@@ -138,6 +141,9 @@ impl Worker {
                     task_machine.host = HostState::Exited;
                     task_machine.apply_exit();
                 }
+            }
+            Outcome::ConnectionsChecked { has_clients } => {
+                on_connections_checked(task_machine, now, has_clients);
             }
             Outcome::Signalled => task_machine.retry = None,
             Outcome::Cleaned => {
@@ -255,8 +261,16 @@ fn start(state: &mut TaskMachine, now: Now, deadline: Option<Time>) -> Action {
     Action::Start { deadline }
 }
 
+fn on_connections_checked(state: &mut TaskMachine, now: Now, has_clients: bool) {
+    if let Some(stopping) = &mut state.stopping {
+        let keeps_waiting = has_clients && stopping.check_connections_at.is_some();
+        stopping.check_connections_at = keeps_waiting.then_some(now.mono + DRAIN_POLL_INTERVAL);
+    }
+}
+
 fn stop(state: &mut TaskMachine, now: Now) -> Action {
     if let Some(stopping) = &mut state.stopping {
+        stopping.check_connections_at = None;
         stopping.signalled = Some(now.mono);
     }
     Action::Stop
@@ -283,7 +297,11 @@ fn record_to_persist(
     let writes_record = match kind {
         ActionKind::Clean | ActionKind::Persist => true,
         ActionKind::Start => !state.is_leased(),
-        ActionKind::Prepare | ActionKind::Stop | ActionKind::Kill | ActionKind::Remove => false,
+        ActionKind::Prepare
+        | ActionKind::CheckConnections
+        | ActionKind::Stop
+        | ActionKind::Kill
+        | ActionKind::Remove => false,
     };
     let task = writes_record.then(|| state.take_record()).flatten()?;
     let networks = networks_of(&task, networks);
@@ -384,6 +402,7 @@ fn handle_failure(
                 state.set_state(TaskState::Failed, now.wall, "starting", err);
             }
         }
+        ActionKind::CheckConnections => on_connections_checked(state, now, false),
         // A failed stop signal is followed by SIGKILL, which is retried.
         ActionKind::Stop | ActionKind::Kill => {}
         // The record write may be what failed, so its content is unknown.

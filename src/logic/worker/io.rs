@@ -95,6 +95,8 @@ pub enum Outcome {
     },
     /// The container's process is running.
     Started { pid: u32 },
+    /// The result of [`Action::CheckConnections`].
+    ConnectionsChecked { has_clients: bool },
     /// The signal was sent, or the process no longer existed.
     Signalled,
     /// Only the task's log and exit record remain, for history.
@@ -224,6 +226,8 @@ pub enum Action {
         /// [`Outcome::LeaseExpired`].
         deadline: Option<Time>,
     },
+    /// Find out whether clients are still connected to the container with this process.
+    CheckConnections { pid: u32 },
     /// Send the stop signal from the spec or image.
     Stop,
     /// Send SIGKILL to all of its processes.

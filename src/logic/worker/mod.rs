@@ -78,6 +78,7 @@ use self::interruptions::Interruption;
 pub use self::interruptions::LocalCommand;
 pub(crate) use self::interruptions::LocalStops;
 use self::io::{Config, Input, Output, RecoveredTask, RefusedPort};
+pub use self::next_step::{DRAIN_POLL_INTERVAL, DRAIN_TIMEOUT};
 use self::restarts::RestartCounts;
 pub(crate) use self::routes::DYNAMIC_PORT_ATTEMPTS_MAX;
 use self::routes::Routes;
@@ -463,12 +464,12 @@ impl Worker {
         self.routes.set_connected(self.session.is_open());
         self.routes.update(now.mono, &self.config, &self.tasks, &self.networks, &self.chains, out);
         let generation = self.routes.generation();
+        self.routes.skip_needless_draining(self.config.node, &mut self.tasks);
         for state in self.tasks.values_mut() {
+            let is_routable = state.is_routable();
             if let Some(stopping) = &mut state.stopping
                 && stopping.generation.is_none()
             {
-                let task = &state.task;
-                let is_routable = !task.ports.is_empty() || !task.spec.networks.is_empty();
                 stopping.generation = Some(if is_routable { generation } else { 0 });
             }
             if state.ports_generation.is_none()

@@ -8,6 +8,13 @@ use super::task_machine::{ActionKind, Desired, HostState, Stopping, TaskMachine}
 /// signal.
 pub(crate) const ROTATION_LEAVE_TIMEOUT: Span = Span::from_secs(1);
 
+/// How long after the decision to stop a task its open connections may delay the stop signal. Swarm
+/// always waits this long.
+pub const DRAIN_TIMEOUT: Span = Span::from_secs(2);
+
+/// The interval at which those connections are checked.
+pub const DRAIN_POLL_INTERVAL: Span = Span::from_millis(50);
+
 /// How long to wait for the proxy to confirm a task's ports before starting the task anyway.
 pub(crate) const PORT_BIND_TIMEOUT: Span = Span::from_secs(5);
 
@@ -45,7 +52,7 @@ pub(super) fn next_step(state: &TaskMachine, now: Time, applied: u64) -> Step {
     let step = if should_persist { Step::Act(ActionKind::Persist) } else { desired };
     match (step, state.retry) {
         // The backoff after a failed record write must not delay a signal.
-        (Step::Act(ActionKind::Stop | ActionKind::Kill), _) => step,
+        (Step::Act(ActionKind::CheckConnections | ActionKind::Stop | ActionKind::Kill), _) => step,
         (Step::Act(ActionKind::Prepare), _) if state.awaits_mount => Step::Idle,
         (Step::Act(_), Some(retry)) if now < retry.at => Step::Wait(retry.at),
         (step, _) => step,
@@ -103,7 +110,7 @@ fn start(state: &TaskMachine, now: Time, applied: u64) -> Step {
     }
 }
 
-/// The stop sequence: leave the rotation, stop signal, grace period, SIGKILL.
+/// The stop sequence: leave the rotation, drain, stop signal, grace period, SIGKILL.
 ///
 /// A writer's record is rewritten once during the grace period, so that a power cut in that period
 /// does not restart it on data that the managers have given up. A leased task cannot restart anyway.
@@ -114,14 +121,14 @@ fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Ste
         let grace_end = at + state.task.spec.stop_grace();
         state.kill_deadline.map_or(grace_end, |dead_by| grace_end.min(dead_by))
     };
-    // An expiring lease leaves no time to wait for the proxy.
-    let out_of_rotation = out_of_rotation || state.kill_deadline.is_some();
     let should_persist = state.has_stale_record()
         && state.is_writer()
         && !state.is_leased()
         && state.retry.is_none();
     match (stopping.signalled, stopping.killed) {
-        (None, _) if out_of_rotation || now >= leave_deadline => Step::Act(ActionKind::Stop),
+        // An expiring lease leaves no time to wait for the proxy or for clients.
+        (None, _) if state.kill_deadline.is_some() => Step::Act(ActionKind::Stop),
+        (None, _) if out_of_rotation || now >= leave_deadline => drain(stopping, now),
         (None, _) => Step::Wait(leave_deadline),
         (Some(at), None) if now >= kill_at(at) => Step::Act(ActionKind::Kill),
         (Some(_), None) if should_persist => Step::Act(ActionKind::Persist),
@@ -131,5 +138,15 @@ fn stop(state: &TaskMachine, stopping: Stopping, now: Time, applied: u64) -> Ste
             let retry_at = at + Span(KILL_RETRY_INTERVAL.0.saturating_mul(1 << doublings));
             if now >= retry_at { Step::Act(ActionKind::Kill) } else { Step::Wait(retry_at) }
         }
+    }
+}
+
+/// Sends the stop signal once the task's clients have left, or after [`DRAIN_TIMEOUT`].
+fn drain(stopping: Stopping, now: Time) -> Step {
+    let deadline = stopping.since + DRAIN_TIMEOUT;
+    match stopping.check_connections_at.filter(|_| now < deadline) {
+        Some(at) if now < at => Step::Wait(at.min(deadline)),
+        Some(_) => Step::Act(ActionKind::CheckConnections),
+        None => Step::Act(ActionKind::Stop),
     }
 }

@@ -4,9 +4,10 @@
 //! A port is bound as soon as a task that publishes it is prepared, so that a conflict is detected
 //! before the task starts. Tasks of one service share its ports.
 //!
-//! A task leaves the table before it stops. It gets its stop signal when the proxy acknowledges
-//! that table, after a timeout, or immediately if its lease expires. Existing connections stay open
-//! until the task closes them, so it can finish its responses within the grace period.
+//! A task leaves the table before it stops. It gets its stop signal once the proxy has acknowledged
+//! that table and its connections have closed, after a timeout, or immediately if its lease expires.
+//! Remaining connections stay open until the task closes them, so it can finish its responses within
+//! the grace period.
 //!
 //! A rebuild takes time in proportion to the table, so one rebuild per change would make the cost of
 //! a large deploy quadratic. Rebuilds for changes that can wait are therefore rate-limited
@@ -14,7 +15,7 @@
 
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::network::{Connectivity, Network};
@@ -273,6 +274,33 @@ impl Routes {
             self.table = Arc::new(table);
             let (generation, table) = (self.generation, Arc::clone(&self.table));
             out.push(Output::Routes { generation, table, first_error });
+        }
+    }
+
+    /// Ends the wait for the connections of each stopping task whose service has no other task in
+    /// rotation. The wait would only prolong the service's outage.
+    pub(super) fn skip_needless_draining(
+        &self,
+        local_node: NodeId,
+        tasks: &mut BTreeMap<TaskId, TaskMachine>,
+    ) {
+        let is_draining = |state: &TaskMachine| {
+            state.stopping.is_some_and(|it| it.check_connections_at.is_some())
+        };
+        if !tasks.values().any(is_draining) {
+            return;
+        }
+        let local = tasks.values().filter(|it| it.in_rotation()).map(|it| it.task.service);
+        let remote = self.records.iter().filter_map(|record| match record {
+            MeshRecord::Task { service, node, serving: true, .. } if *node != local_node => {
+                Some(*service)
+            }
+            _ => None,
+        });
+        let served: BTreeSet<_> = local.chain(remote).collect();
+        let unserved = tasks.values_mut().filter(|it| !served.contains(&it.task.service));
+        for stopping in unserved.filter_map(|it| it.stopping.as_mut()) {
+            stopping.check_connections_at = None;
         }
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::problem::Problem;
-use skep_model::service::RestartCondition;
+use skep_model::service::{OnDisconnect, RestartCondition};
 use skep_model::status::Wait;
 use skep_model::task::{Address, Task, TaskState, TaskStatus};
 
@@ -39,7 +39,7 @@ pub(crate) const MESSAGE_RESTARTED: &str = "restarted after reboot";
 pub(crate) const ERR_LEASE_EXPIRED: &str =
     "stopped: lost contact with the managers (on-disconnect=stop)";
 
-/// The same for an extended lease.
+/// The same for the extended lease of a task with a standby.
 const ERR_STANDBY_LEASE_EXPIRED: &str =
     "stopped: lost contact with the managers, and its standby may take over";
 
@@ -69,6 +69,7 @@ pub(super) enum HostState {
 pub(super) enum ActionKind {
     Prepare,
     Start,
+    CheckConnections,
     Stop,
     Kill,
     Clean,
@@ -110,6 +111,9 @@ pub(super) struct Stopping {
     pub(super) since: Time,
     /// Generation of the first route table without the task; `None` until it is built.
     pub(super) generation: Option<u64>,
+    /// When to check next whether the task's clients have left. `None` once the stop signal need
+    /// not wait for them.
+    pub(super) check_connections_at: Option<Time>,
     /// When the stop signal was sent.
     pub(super) signalled: Option<Time>,
     /// When SIGKILL was last sent, and how many times.
@@ -413,9 +417,21 @@ impl TaskMachine {
         is_running && !self.is_terminal() && self.interruption.is_none()
     }
 
+    /// Whether the route table can lead to the task.
+    pub(super) fn is_routable(&self) -> bool {
+        !self.task.ports.is_empty() || !self.task.spec.networks.is_empty()
+    }
+
     /// Begins the stop sequence of a running container, unless it has begun.
     pub(super) fn begin_stop(&mut self, now: Now) {
-        let new = Stopping { since: now.mono, generation: None, signalled: None, killed: None };
+        let is_planned = self.interruption != Some(Interruption::LostDisk);
+        let new = Stopping {
+            since: now.mono,
+            generation: None,
+            check_connections_at: (is_planned && self.is_routable()).then_some(now.mono),
+            signalled: None,
+            killed: None,
+        };
         self.stopping.get_or_insert(new);
     }
 
@@ -545,7 +561,9 @@ impl TaskMachine {
             "stopped: a disk that it uses is no longer mounted".to_owned()
         } else if self.kill_deadline.is_none() || !is_desired {
             String::new()
-        } else if self.task.has_extended_lease() {
+        } else if self.task.has_extended_lease()
+            && self.task.spec.on_disconnect == OnDisconnect::Keep
+        {
             ERR_STANDBY_LEASE_EXPIRED.to_owned()
         } else {
             ERR_LEASE_EXPIRED.to_owned()

@@ -11,8 +11,9 @@ use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, accept4, bind, connect,
-    getpeername, getsockname, getsockopt, listen, setsockopt, socket, socketpair, sockopt,
+    AddressFamily, Backlog, Shutdown, SockFlag, SockType, SockaddrStorage, accept4, bind, connect,
+    getpeername, getsockname, getsockopt, listen, setsockopt, shutdown, socket, socketpair,
+    sockopt,
 };
 use skep_logic::allocator::DYNAMIC_PORTS;
 use skep_model::protocol::control::PortFault;
@@ -31,6 +32,10 @@ const BACKLOG: Backlog = Backlog::MAXALLOWABLE;
 /// below the dynamically published and ephemeral ports.
 const TRANSPARENT_PORTS: RangeInclusive<u16> = 16_384..=*DYNAMIC_PORTS.start() - 1;
 const BIND_TRIES_MAX: usize = 32;
+
+/// A dial takes an ephemeral port after finding this many of those ports connected to its task. A
+/// load balancer, which is a single client, can use them all.
+const DIAL_TRIES_MAX: usize = 8;
 
 /// Buffer size of the sockets that receive bursts of datagrams. Any excess is lost.
 const DATAGRAM_BUFFER_BYTES: usize = 1 << 20;
@@ -75,9 +80,12 @@ fn scoped_addr(ip: IpAddr, port: u16) -> SocketAddr {
     }
 }
 
-/// Opens the tunnel port on all addresses, with `SO_REUSEPORT` because both proxies hold it during
-/// a takeover.
-pub(crate) fn open_shared(port: u16) -> nix::Result<OwnedFd> {
+/// Opens the tunnel port on `ip` or else on all addresses, with `SO_REUSEPORT` because both proxies
+/// hold it during a takeover.
+pub(crate) fn open_shared(ip: Option<IpAddr>, port: u16) -> nix::Result<OwnedFd> {
+    if let Some(ip) = ip {
+        return listen_shared(scoped_addr(ip, port));
+    }
     let wildcard = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port);
     match listen_shared(wildcard) {
         Err(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL) => {
@@ -94,6 +102,8 @@ fn listen_shared(addr: SocketAddr) -> nix::Result<OwnedFd> {
     }
     setsockopt(&fd, sockopt::ReuseAddr, &true)?;
     setsockopt(&fd, sockopt::ReusePort, &true)?;
+    // The interface may be down for a moment.
+    setsockopt(&fd, sockopt::IpFreebind, &true)?;
     prepare_stream(fd.as_fd())?;
     bind(fd.as_raw_fd(), &SockaddrStorage::from(addr))?;
     listen(&fd, BACKLOG)?;
@@ -166,6 +176,19 @@ fn prepare_stream(fd: BorrowedFd<'_>) -> nix::Result<()> {
     setsockopt(&fd, sockopt::TcpNoDelay, &true)
 }
 
+/// Makes a listener refuse connections. It stays bound, and without `SO_REUSEADDR` no other socket
+/// can bind its port.
+pub(crate) fn stop_listening(listener: BorrowedFd<'_>) -> nix::Result<()> {
+    setsockopt(&listener, sockopt::ReuseAddr, &false)?;
+    shutdown(listener.as_raw_fd(), Shutdown::Read)
+}
+
+/// Undoes [`stop_listening`].
+pub(crate) fn resume_listening(listener: BorrowedFd<'_>) -> nix::Result<()> {
+    setsockopt(&listener, sockopt::ReuseAddr, &true)?;
+    listen(&listener, BACKLOG)
+}
+
 /// Accepts one connection.
 pub(crate) fn accept(listener: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
     let raw = accept4(listener.as_raw_fd(), FLAGS)?;
@@ -182,12 +205,16 @@ pub(crate) fn dial(addr: SocketAddr, source: Option<Ipv4Addr>) -> nix::Result<Ow
         prepare_stream(fd.as_fd())?;
         if let Some(source) = source {
             setsockopt(&fd, sockopt::ReuseAddr, &true)?;
-            bind_transparent(fd.as_fd(), source)?;
+            if tries < DIAL_TRIES_MAX {
+                bind_transparent(fd.as_fd(), source)?;
+            } else {
+                bind_transparent_ephemeral(fd.as_fd(), source)?;
+            }
         }
         match connect(fd.as_raw_fd(), &SockaddrStorage::from(addr)) {
             Ok(()) | Err(Errno::EINPROGRESS) => return Ok(fd),
             // A connection from that port to this task already exists.
-            Err(Errno::EADDRNOTAVAIL) if source.is_some() && tries < BIND_TRIES_MAX => tries += 1,
+            Err(Errno::EADDRNOTAVAIL) if source.is_some() && tries < DIAL_TRIES_MAX => tries += 1,
             Err(errno) => return Err(errno),
         }
     }
@@ -248,6 +275,13 @@ fn bind_transparent(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Result<()> {
         }
     }
     Err(Errno::EADDRNOTAVAIL)
+}
+
+/// Binds a socket to a client's address, and lets `connect` choose the port.
+fn bind_transparent_ephemeral(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Result<()> {
+    setsockopt(&fd, sockopt::IpTransparent, &true)?;
+    setsockopt(&fd, sockopt::IpBindAddressNoPort, &true)?;
+    bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::from((address, 0))))
 }
 
 /// Closes a connection so that the peer sees a reset.

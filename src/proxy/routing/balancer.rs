@@ -163,6 +163,11 @@ impl Balancer {
         }
     }
 
+    /// Whether any backend is in the routing table.
+    pub(super) fn has_backends(&self) -> bool {
+        self.entries.iter().any(|entry| entry.listed)
+    }
+
     /// Whether the backend accepts new connections.
     pub(super) fn is_listed(&self, slot: BackendSlot) -> bool {
         self.entries.iter().any(|entry| entry.slot == slot && entry.listed)

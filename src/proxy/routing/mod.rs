@@ -33,6 +33,7 @@ use self::balancer::Balancer;
 pub(super) use self::balancer::{BackendSlot, Picked};
 use self::history::History;
 use self::local_tasks::LocalTasks;
+pub(super) use self::ports::Unanswered;
 use self::ports::{Counters, Port, Ports};
 use crate::slab::Key;
 
@@ -169,18 +170,8 @@ impl Routes {
     /// The tasks that the clients of `target` reach instead of `lost`, and that are new since it
     /// left the routes. No connection to them is counted.
     pub(super) fn replacements(&self, target: Target, lost: TaskId) -> Vec<Picked> {
-        let uncounted = |&Backend { task, addr, node }: &Backend| Picked {
-            slot: BackendSlot(0),
-            task,
-            addr,
-            node,
-            last: true,
-        };
         let mut tasks: Vec<Picked> = match target {
-            Target::Port(key) => {
-                let listener = self.ports.get(key).and_then(|it| self.table.listener(&it.address));
-                listener.iter().flat_map(|it| &it.backends).map(uncounted).collect()
-            }
+            Target::Port(key) => self.tasks_of_port(key),
             Target::Address { network, address, port } => {
                 let at_port = |backend: &Backend| {
                     uncounted(&Backend { addr: (backend.addr.ip(), port).into(), ..*backend })
@@ -202,6 +193,12 @@ impl Routes {
         };
         tasks.retain(|it| self.history.replaces(it.task, lost));
         tasks
+    }
+
+    /// The tasks behind a published port. No connection to them is counted.
+    pub(super) fn tasks_of_port(&self, key: Key) -> Vec<Picked> {
+        let listener = self.ports.get(key).and_then(|it| self.table.listener(&it.address));
+        listener.iter().flat_map(|it| &it.backends).map(uncounted).collect()
     }
 
     /// Counts a connection to the local `task` behind an ingress port, which another node chose.
@@ -250,6 +247,14 @@ impl Routes {
     pub(super) fn record_success(&mut self, target: Target, slot: BackendSlot) {
         if let Some(balancer) = self.balancer(target) {
             balancer.record_success(slot);
+        }
+        self.record_answer(target);
+    }
+
+    /// Records that some task of a published port has accepted a connection.
+    pub(super) fn record_answer(&mut self, target: Target) {
+        if let Some(port) = self.port(target) {
+            port.unanswered = None;
         }
     }
 
@@ -323,6 +328,10 @@ impl Routes {
             && !self.local_tasks.is_same_task(client, task))
         .then_some(client)
     }
+}
+
+const fn uncounted(&Backend { task, addr, node }: &Backend) -> Picked {
+    Picked { slot: BackendSlot(0), task, addr, node, last: true }
 }
 
 /// The address that represents an IPv6 client to a task, which has only IPv4. The gateway's address

@@ -1,4 +1,7 @@
 //! The published ports: their listening sockets, backends and traffic counters.
+//!
+//! A TCP port refuses clients while it has no task, or none that answers, so that a load balancer's
+//! check fails. Its socket stays bound, which keeps the port from other programs.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -18,6 +21,10 @@ use crate::slab::{Key, Slab};
 /// Clients accepted before yielding to other events.
 const ACCEPT_BATCH_MAX: usize = 64;
 
+/// A port refuses clients once it has started this many probes without a success. A count is safer
+/// than a time, which would also pass while the proxy is stalled.
+const FAILED_PROBES_MAX: usize = 5;
+
 /// All published ports.
 #[derive(Debug, Default)]
 pub(crate) struct Ports {
@@ -30,14 +37,27 @@ pub(crate) struct Ports {
 pub(crate) struct Port {
     pub(crate) address: ListenKey,
     pub(crate) counters: Counters,
+    /// Set from a TCP client's arrival until a task next accepts a connection.
+    pub(crate) unanswered: Option<Unanswered>,
     pub(super) balancer: Balancer,
     pub(super) source: Source,
     socket: Option<OwnedFd>,
+    /// The socket is bound, but neither listens nor is polled.
+    is_refusing: bool,
     /// Why the socket could not be opened.
     fault: Option<PortFault>,
     accept_batch: usize,
     /// The loop iteration of the last full accept batch.
     last_full_batch: u64,
+}
+
+/// A period in which no task of a port has accepted a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unanswered {
+    pub(crate) since: u64,
+    pub(crate) next_probe_at: u64,
+    /// The probes that were started in this period.
+    pub(crate) probes: usize,
 }
 
 /// The counters behind [`RouteStats`].
@@ -78,6 +98,41 @@ impl Port {
     pub(crate) fn close_if_unused(&mut self) {
         if self.address.protocol == Protocol::Tcp || self.counters.active == 0 {
             self.socket = None;
+        }
+    }
+
+    fn stop_polling(&self, poller: &Poller) {
+        if let Some(socket) = self.socket.as_ref().filter(|_| !self.is_refusing) {
+            poller.remove(socket);
+        }
+    }
+
+    /// Whether a task can answer, as far as the proxy knows.
+    fn can_serve(&self) -> bool {
+        self.balancer.has_backends()
+            && self.unanswered.is_none_or(|it| it.probes < FAILED_PROBES_MAX)
+    }
+
+    fn set_refusing(&mut self, poller: &Poller, interest: EpollFlags, key: Key, is_refusing: bool) {
+        if self.address.protocol != Protocol::Tcp || self.is_refusing == is_refusing {
+            return;
+        }
+        let Some(socket) = self.socket.take() else { return };
+        if is_refusing {
+            poller.remove(&socket);
+            log_err!(warn, socket::stop_listening(socket.as_fd()), "cannot close {}", self.address);
+            self.is_refusing = true;
+            self.socket = Some(socket);
+            return;
+        }
+        self.is_refusing = false;
+        match socket::resume_listening(socket.as_fd()) {
+            Ok(()) => self.register(poller, interest, key, socket),
+            // The next table opens a new socket.
+            Err(errno) => {
+                log::error!("cannot listen on port {} again: {errno}", self.address);
+                self.fault = Some(PortFault::Errno(errno as i32));
+            }
         }
     }
 
@@ -126,6 +181,11 @@ impl Ports {
             if let Some(port) = self.ports.get_mut(key)
                 && previous.listener(&listener.key) != Some(listener)
             {
+                let known = previous.listener(&listener.key).map_or(&[][..], |it| &it.backends);
+                let has_new_task = listener.backends.iter().any(|it| !known.contains(it));
+                if has_new_task || listener.backends.is_empty() {
+                    port.unanswered = None;
+                }
                 port.balancer.update(&listener.backends);
                 port.source = listener.source;
             }
@@ -140,6 +200,8 @@ impl Ports {
                 balancer: Balancer::default(),
                 source: Source::default(),
                 socket: None,
+                is_refusing: false,
+                unanswered: None,
                 fault: None,
                 accept_batch: 1,
                 last_full_batch: 0,
@@ -189,14 +251,15 @@ impl Ports {
     pub(crate) fn remove(&mut self, poller: &Poller, key: Key) {
         let Some(port) = self.ports.remove(key) else { return };
         self.by_address.remove(&port.address);
-        port.socket.iter().for_each(|socket| poller.remove(socket));
+        port.stop_polling(poller);
     }
 
     /// Stops receiving on all ports.
     pub(crate) fn drain(&mut self, poller: &Poller) {
         for key in self.by_address.values() {
             let Some(port) = self.ports.get_mut(*key) else { continue };
-            port.socket.iter().for_each(|socket| poller.remove(socket));
+            port.stop_polling(poller);
+            port.unanswered = None;
             port.close_if_unused();
         }
     }
@@ -205,12 +268,35 @@ impl Ports {
     pub(crate) fn set_interest(&self, poller: &Poller, flags: EpollFlags) {
         for (key, port) in self.ports.iter() {
             if port.address.protocol == Protocol::Tcp
+                && !port.is_refusing
                 && let Some(socket) = &port.socket
                 && let Err(errno) = poller.modify(socket, flags, Tag::Port(key))
             {
                 log::error!("cannot poll port {}: {errno}", port.address);
             }
         }
+    }
+
+    /// Makes each TCP port listen if a task can answer, and refuse clients otherwise.
+    pub(crate) fn update_listening(&mut self, poller: &Poller, interest: EpollFlags) {
+        for key in self.by_address.values() {
+            let Some(port) = self.ports.get_mut(*key) else { continue };
+            port.set_refusing(poller, interest, *key, !port.can_serve());
+        }
+    }
+
+    /// Makes all TCP ports listen, which the proxy of an older release expects of inherited sockets.
+    pub(crate) fn listen_on_all(&mut self, poller: &Poller, interest: EpollFlags) {
+        for key in self.by_address.values() {
+            let Some(port) = self.ports.get_mut(*key) else { continue };
+            port.unanswered = None;
+            port.set_refusing(poller, interest, *key, false);
+        }
+    }
+
+    /// The ports with a client that no task has answered.
+    pub(crate) fn unanswered(&self) -> Vec<(Key, Unanswered)> {
+        self.ports.iter().filter_map(|(key, port)| Some((key, port.unanswered?))).collect()
     }
 
     /// The sockets to hand to the next proxy.

@@ -13,6 +13,7 @@ use super::flow::Flow;
 use super::held_syns::Endpoints;
 use super::{Tcp, quota};
 use crate::context::Context;
+use crate::limit_warning::Limit;
 use crate::net::socket;
 use crate::routing::{Picked, Target};
 use crate::slab::Key;
@@ -24,13 +25,15 @@ impl Tcp {
         let Some(batch) = cx.routes.ports.get(key).map(|port| port.accept_batch()) else { return };
         for count in 0..batch {
             if cx.admission.pause_if_full() {
-                return;
+                return cx.report_limit(Limit::Node);
             }
             let Some(port) = cx.routes.ports.get_mut(key) else { return };
             let Some(listener) = port.socket() else { return };
             match socket::accept(listener) {
                 Ok(client) => self.admit(cx, tunnels, key, client),
                 Err(Errno::EAGAIN) => return port.set_accept_batch(count),
+                // The previous proxy made the shared socket refuse clients during a takeover.
+                Err(Errno::EINVAL) if socket::resume_listening(listener).is_ok() => return,
                 Err(errno) if cx.admission.should_retry_accept(errno, cx.now) => {}
                 Err(_) => return,
             }
@@ -50,6 +53,7 @@ impl Tcp {
         if local_task.is_some_and(|task| self.quotas.is_exhausted(cx, task)) {
             return socket::reset(client);
         }
+        self.port_probes.on_client(cx, port);
         let mut flow = Flow::new(Target::Port(port), Some(client));
         flow.local_task = local_task;
         self.start(cx, tunnels, flow);
@@ -74,7 +78,7 @@ impl Tcp {
         let Some(target) = cx.routes.reachable(task, to) else {
             return cx.injector.reset_syn(packet);
         };
-        if cx.admission.is_full()
+        if cx.is_full()
             || self.quotas.is_exhausted(cx, task)
             || !self.held_syns.has_capacity(task, cx.limits.flows)
         {
@@ -123,7 +127,7 @@ impl Tcp {
         picked: &Picked,
         client: SocketAddr,
     ) -> Option<OwnedFd> {
-        let node = picked.node.filter(|_| !cx.admission.is_full())?;
+        let node = picked.node.filter(|_| !cx.is_full())?;
         let (session_end, flow_end) = socket::datagram_pair().ok()?;
         let mut flow = Flow::new(target, Some(flow_end));
         (flow.udp_client, flow.slot) = (Some(Box::new(client)), Some(picked.slot));

@@ -23,6 +23,7 @@ use super::flow::{Dial, Flow, Phase, interest};
 use super::held_syns::Endpoints;
 use super::{IncomingDatagrams, Tcp, proxy_protocol};
 use crate::context::{Context, is_resource_shortage};
+use crate::limit_warning::Limit;
 use crate::net::socket;
 use crate::poller::{FAILED, Tag};
 use crate::routing::{Picked, Routes, Target};
@@ -99,7 +100,11 @@ impl Tcp {
         let client = preserves_source.then(|| original_client(flow, tunnels)).flatten();
         let source = client.and_then(|client| cx.source_address(flow.target, client.ip(), task));
         let server = match (&flow.udp_client, flow.target, client.filter(|_| source.is_some())) {
-            (None, ..) => socket::dial(task, source)?,
+            (None, ..) => socket::dial(task, source).inspect_err(|errno| {
+                if *errno == Errno::EADDRNOTAVAIL {
+                    cx.report_limit(Limit::SourcePorts(task));
+                }
+            })?,
             (Some(_), Target::Address { .. }, Some(SocketAddr::V4(client))) => {
                 let (socket, flow_end) = socket::datagram_pair()?;
                 let target = flow.target;

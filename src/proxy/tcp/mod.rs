@@ -7,6 +7,8 @@
 //! | [`forward`] | moves the data and closes the flow |
 //! | [`replaced`] | resets the flow if its task is unreachable and a replacement serves |
 //!
+//! [`unanswered`] makes a published port refuse clients while no task answers.
+//!
 //! If the client or the task is on another node, a tunnel stream replaces its socket. [`Tunnels`]
 //! reports on its streams with events, which [`Tcp::handle_stream_events`] applies to the flows.
 //! The datagrams of a UDP session with a remote task or client also travel as a flow.
@@ -16,11 +18,13 @@ mod dial;
 mod flow;
 mod forward;
 mod held_syns;
+mod probe;
 mod proxy_protocol;
 mod quota;
 mod replaced;
 #[cfg(test)]
 mod tests;
+mod unanswered;
 
 use std::collections::VecDeque;
 use std::net::SocketAddrV4;
@@ -34,6 +38,7 @@ use self::flow::{Flow, Phase};
 use self::held_syns::HeldSyns;
 use self::quota::TaskQuotas;
 use self::replaced::Probes;
+use self::unanswered::PortProbes;
 use crate::context::Context;
 use crate::net::liveness::Keepalive;
 use crate::net::pump::BufferPool;
@@ -60,6 +65,7 @@ pub(super) struct Tcp {
     held_syns: HeldSyns,
     quotas: TaskQuotas,
     probes: Probes,
+    port_probes: PortProbes,
     /// At most one entry per flow. The engine takes them in each iteration.
     incoming_datagrams: Vec<IncomingDatagrams>,
 }
@@ -170,7 +176,7 @@ impl Tcp {
         let queues =
             [&self.hedge_timers, &self.dial_timers, &self.keepalive_timers, &self.reset_timers];
         let deadlines = queues.into_iter().filter_map(|queue| queue.next_deadline(&mut self.flows));
-        deadlines.chain(self.probes.check_at).min()
+        deadlines.chain(self.probes.check_at).chain(self.port_probes.next_deadline()).min()
     }
 
     /// Handles dial timeouts, delayed keepalive and pending resets.

@@ -1,4 +1,4 @@
-//! Limits the flows of each local task to a quarter of the proxy's flow limit, which leaves
+//! Limits the flows of each local task to a third of the proxy's flow limit, which leaves
 //! capacity for other tasks and for published ports.
 
 use std::net::Ipv4Addr;
@@ -6,9 +6,10 @@ use std::net::Ipv4Addr;
 use skep_base::collections::BTreeMap;
 
 use crate::context::Context;
+use crate::limit_warning::Limit;
 
 /// One task may use 1/`SHARE_DIVISOR` of the flow limit, including flows with a held SYN.
-const SHARE_DIVISOR: usize = 4;
+const SHARE_DIVISOR: usize = 3;
 
 /// The number of open flows from each local task address.
 #[derive(Debug, Default)]
@@ -32,7 +33,12 @@ impl TaskQuotas {
     pub(super) fn is_exhausted(&self, cx: &Context, task: Ipv4Addr) -> bool {
         let local_tasks = cx.routes.local_tasks();
         let counts = self.0.iter().filter(|(address, _)| local_tasks.is_same_task(**address, task));
-        counts.map(|(_, count)| count).sum::<usize>() >= cx.limits.flows.div_ceil(SHARE_DIVISOR)
+        let count: usize = counts.map(|(_, count)| count).sum();
+        let is_exhausted = count >= cx.limits.flows.div_ceil(SHARE_DIVISOR);
+        if is_exhausted {
+            cx.report_limit(Limit::Task { address: task, count });
+        }
+        is_exhausted
     }
 }
 

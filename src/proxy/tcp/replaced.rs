@@ -4,16 +4,14 @@
 //! task without a health check is in rotation before it listens, so the routes are not enough. The
 //! proxy therefore probes each replacement once a second, with a connection that sends no data.
 
-use std::os::fd::{AsFd, OwnedFd};
-
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 
 use super::Tcp;
 use super::dial::open_request;
 use super::flow::Phase;
+use super::probe::Probe;
 use crate::context::Context;
-use crate::net::socket;
 use crate::routing::{Picked, Target};
 use crate::slab::Key;
 use crate::tunnel::Tunnels;
@@ -24,32 +22,12 @@ const PROBE_INTERVAL_US: u64 = 1_000_000;
 /// Maximum concurrent probes. Further replacements wait for a later round.
 const PROBES_MAX: usize = 64;
 
-/// The probes in progress. Their results are polled, so they need no events.
+/// The probes in progress.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
     running: BTreeMap<(Target, TaskId), Probe>,
     /// `None` while all nodes respond.
     pub(super) check_at: Option<u64>,
-}
-
-#[derive(Debug)]
-enum Probe {
-    Local(OwnedFd),
-    Remote(Key),
-}
-
-impl Probe {
-    /// Closes the probe, and returns whether the task had accepted it.
-    fn finish(self, cx: &Context, tunnels: &mut Tunnels) -> bool {
-        match self {
-            Self::Local(socket) => socket::dial_result(socket.as_fd()) == Some(true),
-            Self::Remote(stream) => {
-                let accepted = tunnels.is_accepted(stream);
-                tunnels.close_stream(cx, stream);
-                accepted
-            }
-        }
-    }
 }
 
 impl Tcp {
@@ -61,9 +39,10 @@ impl Tcp {
         self.probes.check_at = tunnels.has_lost_node().then_some(cx.now + PROBE_INTERVAL_US);
         let mut serving = Vec::new();
         for (replacement, probe) in std::mem::take(&mut self.probes.running) {
-            if probe.finish(cx, tunnels) {
+            if probe.result(tunnels) == Some(true) {
                 serving.push(replacement);
             }
+            probe.close(cx, tunnels);
         }
         let mut replaced = BTreeSet::new();
         for ((target, lost), flows) in self.flows_to_lost_tasks(tunnels, cx.now) {
@@ -101,12 +80,8 @@ impl Tcp {
         if running.len() >= PROBES_MAX || running.contains_key(&id) {
             return;
         }
-        let probe = match replacement.node {
-            None => socket::dial(replacement.addr, None).ok().map(Probe::Local),
-            Some(node) => open_request(flow, &cx.routes, replacement)
-                .and_then(|open| tunnels.open_stream(cx, None, node, open, || None))
-                .map(Probe::Remote),
-        };
+        let request = || open_request(flow, &cx.routes, replacement);
+        let probe = Probe::start(cx, tunnels, replacement, request);
         running.extend(probe.map(|probe| (id, probe)));
     }
 }

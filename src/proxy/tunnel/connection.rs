@@ -183,7 +183,7 @@ impl Tunnel {
     }
 
     pub(super) const fn is_outgoing(&self) -> bool {
-        matches!(self.tls, Tls::Client(_))
+        self.tls.is_client()
     }
 
     /// Whether another node forwards this outgoing tunnel.
@@ -297,7 +297,7 @@ impl Tunnel {
         if self.failed {
             return 0;
         }
-        let encrypted = self.tls.encrypt(&mut self.inbox, plain, out);
+        let encrypted = self.tls.encrypt(plain, out);
         self.failed = encrypted.is_err();
         encrypted.unwrap_or(0)
     }

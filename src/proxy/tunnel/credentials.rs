@@ -37,7 +37,7 @@ impl TunnelCredentials {
         let trust = Trust::new(credentials.roots().to_vec())?;
         trust.set_removed(identity.removed.iter().copied().collect());
         let endpoint = Endpoint::new(&credentials, trust, Clocks::default())?;
-        let (client, server) = endpoint.configs();
+        let (client, server) = endpoint.tunnel_configs(&credentials)?;
         let not_after = credentials.verified().validity.not_after;
         Ok(Self { identity, client, server, endpoint, not_after })
     }

@@ -107,6 +107,10 @@ impl Tunnels {
                     return;
                 }
                 if let Some(frame) = tunnel.frames.pop_front() {
+                    if tunnel.frames.is_empty() {
+                        // An open stream may stay idle for long.
+                        tunnel.frames.shrink_to_fit();
+                    }
                     self.on_frame(cx, key, frame);
                     continue;
                 }

@@ -12,6 +12,7 @@ use nix::sys::socket::{MsgFlags, recv};
 use skep_model::protocol::relay::{DIAL_BACK_PREFIX, REQUEST_PREFIX};
 
 use super::connection::{State, Tunnel};
+use super::pool::OUTGOING_MAX;
 use super::tls::Tls;
 use super::{Tunnels, relay};
 use crate::context::Context;
@@ -27,7 +28,7 @@ const HANDSHAKE_TIMEOUT_US: u64 = 3_000_000;
 pub(super) const INCOMING_HANDSHAKES_MAX: usize = 512;
 
 /// Maximum tunnels from one node. Further ones are closed.
-pub(super) const INCOMING_MAX: usize = 4_224;
+pub(super) const INCOMING_MAX: usize = OUTGOING_MAX + 128;
 
 /// Connections accepted before yielding to other events.
 const ACCEPT_BATCH_MAX: usize = 16;
@@ -154,6 +155,7 @@ impl Tunnels {
             return self.close_tunnel(cx, key);
         }
         peer.health.on_received(cx.now);
+        tunnel.tls.share_certificate(&mut peer.certificate);
         (tunnel.node, tunnel.verified_at, tunnel.state) = (Some(node), cx.now, State::Idle);
         let path = tunnel.path;
         let keepalive = if peer.paths.crosses_nat() { Keepalive::NAT } else { Keepalive::DEFAULT };

@@ -83,7 +83,7 @@ impl Tunnels {
             // retry.
             return Err(RefusalReason::NotOnNetwork);
         }
-        if cx.admission.is_full() {
+        if cx.is_full() {
             return Err(RefusalReason::Full);
         }
         match open.target {

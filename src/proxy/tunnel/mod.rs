@@ -16,7 +16,8 @@
 //! | [`incoming`] | authorizes the streams that other nodes request |
 //! | [`handshake`] | accepts connections and authenticates peers |
 //! | [`frames`] | the state machine of one tunnel |
-//! | [`connection`] | the buffering and encryption of one tunnel |
+//! | [`connection`] | the buffering of one tunnel |
+//! | [`tls`], [`records`] | its TLS handshake, and its encryption afterwards |
 //!
 //! **Invariant:** no request or response is sent before the peer is authenticated, and a removed
 //! node has no tunnels.
@@ -33,6 +34,7 @@ mod health;
 mod incoming;
 mod paths;
 mod pool;
+mod records;
 mod relay;
 mod stream;
 #[cfg(test)]
@@ -106,6 +108,8 @@ struct Peer {
     /// The address of its existing tunnels. Retained while `address` is `None`.
     connected_address: Option<SocketAddr>,
     paths: Paths,
+    /// The certificate of its newest tunnel.
+    certificate: Option<tls::Certificate>,
     /// The routes contain tasks on this node.
     has_tasks: bool,
     /// Idle outgoing tunnels, most recently used last.
@@ -220,7 +224,7 @@ impl Tunnels {
     }
 
     fn listen(&mut self, cx: &Context) {
-        let listener = socket::open_shared(PORT).and_then(|listener| {
+        let listener = socket::open_shared(cx.tunnel_ip, PORT).and_then(|listener| {
             cx.poller.add(&listener, cx.admission.tunnel_interest(), Tag::TunnelListener)?;
             Ok(listener)
         });
@@ -284,7 +288,12 @@ impl Tunnels {
                 peer.connecting -= usize::from(in_handshake);
                 peer.busy -= usize::from(tunnel.stream.is_some());
                 peer.shares.remove(tunnel.counted_client);
-                peer.idle.retain(|idle| *idle != key);
+                // The search is short for the oldest tunnels, which time out first.
+                if state == State::Idle
+                    && let Some(index) = peer.idle.iter().position(|idle| *idle == key)
+                {
+                    peer.idle.remove(index);
+                }
             } else {
                 peer.incoming -= 1;
             }

@@ -36,7 +36,8 @@ use crate::slab::{Key, earliest};
 const CONNECTING_MAX: usize = 16;
 
 /// Maximum tunnels to one node. Further streams wait for an idle tunnel, up to the dial timeout.
-pub(super) const OUTGOING_MAX: usize = 4_096;
+/// Linux has 28,232 ephemeral ports by default.
+pub(super) const OUTGOING_MAX: usize = 28_000;
 
 /// Deferred requests examined each time that a tunnel is idle.
 const DEFERRED_SCAN_MAX: usize = 16;

@@ -12,9 +12,10 @@ use skep_base::id::NodeId;
 use skep_model::protocol::tunnel::{ControlFrame, Open, RefusalReason};
 
 use super::connection::{State, Tunnel};
-use super::pool::QueuedRequest;
+use super::pool::{OUTGOING_MAX, QueuedRequest};
 use super::{READS_MAX, Tunnels, fairness};
 use crate::context::Context;
+use crate::limit_warning::Limit;
 use crate::net::pump::{Pump, Step};
 use crate::routing::{Picked, Target};
 use crate::slab::Key;
@@ -68,7 +69,7 @@ pub(crate) enum StreamStatus {
 
 impl Tunnels {
     /// Requests a stream to a task on `node` for the flow `owner`. An event reports the result;
-    /// without an owner, poll [`Self::is_accepted`]. Returns `None` without an address for the
+    /// without an owner, poll [`Self::open_result`]. Returns `None` without an address for the
     /// node or without credentials.
     ///
     /// `client_address` may cost a system call, so it is only called when the node is busy enough
@@ -87,6 +88,11 @@ impl Tunnels {
         }
         let client = (peer.busy >= fairness::COUNT_THRESHOLD).then(client_address).flatten();
         let client = client.map(|client| client.ip().to_canonical());
+        let is_over_share = !peer.shares.permits(client, peer.busy);
+        if is_over_share || peer.busy >= OUTGOING_MAX {
+            let client = client.filter(|_| is_over_share);
+            cx.report_limit(Limit::Streams { node, count: peer.busy, client });
+        }
         for queue in [&mut peer.queue, &mut peer.deferred] {
             if queue.len() > cx.admission.flows() {
                 // Prune closed streams, which would pile up while the node is unresponsive.
@@ -131,10 +137,11 @@ impl Tunnels {
         self.tunnel_key(stream).is_some()
     }
 
-    /// Whether the remote task has accepted the stream.
-    pub(crate) fn is_accepted(&self, stream: Key) -> bool {
-        let tunnel = self.tunnel_key(stream).and_then(|key| self.tunnels.get(key));
-        tunnel.is_some_and(|tunnel| tunnel.state == State::Open)
+    /// Whether the remote task has accepted the stream; `None` until its node has responded.
+    pub(crate) fn open_result(&self, stream: Key) -> Option<bool> {
+        let tunnel = self.tunnels.get(self.tunnel_key(stream)?)?;
+        let is_accepted = tunnel.state == State::Open;
+        (is_accepted || tunnel.remote_closed).then_some(is_accepted)
     }
 
     pub(super) fn tunnel_key(&self, stream: Key) -> Option<Key> {

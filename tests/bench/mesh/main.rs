@@ -44,6 +44,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn proxy(root: &str) -> Result<Dataplane, Box<dyn Error>> {
     let config = DataplaneConfig {
+        tunnel_ip: None,
         exec_root: PathBuf::from(root),
         data_root: None,
         binary: PathBuf::new(),

@@ -19,6 +19,7 @@ use crate::budgets::time_budget;
 mod address_change;
 mod architectures;
 mod backup;
+mod cloud;
 mod cluster_view;
 mod compose;
 mod container_names;

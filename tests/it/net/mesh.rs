@@ -37,6 +37,7 @@ impl<'a> Node<'a> {
     fn config(&self, build: &str) -> DataplaneConfig {
         let config = self.root.config();
         DataplaneConfig {
+            tunnel_ip: None,
             exec_root: config.exec_root,
             data_root: Some(config.data_root),
             binary: env!("CARGO_BIN_EXE_skep").into(),

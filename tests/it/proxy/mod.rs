@@ -68,6 +68,7 @@ impl ProxyFixture {
 
     fn config(&self, build: &str) -> DataplaneConfig {
         DataplaneConfig {
+            tunnel_ip: None,
             exec_root: self.root.clone(),
             data_root: None,
             binary: env!("CARGO_BIN_EXE_skep").into(),

@@ -354,6 +354,8 @@ fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
         }
         let mut later: Vec<TcpStream> = (0..30).map(|_| connect("127.0.0.1:80")).collect();
         eventually("accept is paused", || proxy.dataplane().stats().unwrap().totals.pauses > 0);
+        let warning = skep_host::net::connection_limits::warnings(&proxy.root).next().unwrap();
+        assert!(warning.to_string().contains("proxy carries 20 connections"), "{warning}");
         assert_eq!(proxy.dataplane().stats().unwrap().totals.flows, 20);
         later[0].set_nonblocking(true).unwrap();
         assert_eq!(later[0].read(&mut [0]).unwrap_err().kind(), ErrorKind::WouldBlock);

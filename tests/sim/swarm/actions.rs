@@ -94,6 +94,7 @@ impl World {
             (Action::Kill, _) => (self.random.delay(Stream::ContainerExits(machine), 5), 137),
             (
                 Action::Start { .. }
+                | Action::CheckConnections { .. }
                 | Action::Stop
                 | Action::Prepare(_)
                 | Action::Clean

@@ -65,6 +65,7 @@ pub(super) const fn action_fail_point(action: &Action) -> &'static str {
     match action {
         Action::Prepare(_) => "act prepare",
         Action::Start { .. } => "act start",
+        Action::CheckConnections { .. } => "act check connections",
         Action::Stop => "act stop",
         Action::Kill => "act kill",
         Action::Clean => "act clean",
@@ -322,7 +323,9 @@ impl World {
                     self.invariant_a_task_is_prepared_with_its_files(prepare);
                 }
                 // Signals need no disk and have their own queue, so they never hang.
-                let signal = matches!(action, Action::Stop | Action::Kill) && record.is_none();
+                let signal =
+                    matches!(action, Action::CheckConnections { .. } | Action::Stop | Action::Kill)
+                        && record.is_none();
                 let hangs = self.faults_enabled
                     && !signal
                     && self.random.one_in(Stream::Runtime(machine), 80);

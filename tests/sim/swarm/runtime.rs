@@ -61,7 +61,8 @@ pub(crate) struct SimRuntime {
     /// The encrypted copies on disk.
     pub sealed: Contents,
     pub volumes: VolumeDisk,
-    last_pid: u32,
+    /// Also the number of containers that the host has started.
+    pub last_pid: u32,
 }
 
 fn check_claim(volumes: &mut VolumeDisk, task: &Task) -> Result<(), (DataName, Mismatch)> {
@@ -92,6 +93,10 @@ impl SimRuntime {
             Action::Stop | Action::Kill => {
                 self.signalled.insert(id);
                 (Outcome::Signalled, None)
+            }
+            // The clients of some containers never leave.
+            Action::CheckConnections { pid } => {
+                (Outcome::ConnectionsChecked { has_clients: pid % 8 == 0 }, None)
             }
             Action::Persist => (Outcome::Persisted, None),
             Action::Clean => {

@@ -20,6 +20,7 @@ use skep_base::time::Time;
 use skep_host::data::DataStore;
 use skep_host::data::error::DataError;
 use skep_host::images::{ImageError, ImageStore, Lease};
+use skep_host::net::listeners::has_clients;
 use skep_host::net::{Net, NetError, TaskNet};
 use skep_host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime, RuntimeError};
 use skep_host::secrets::sealed_copies::SealedCopies;
@@ -175,6 +176,9 @@ impl ActionRunner {
         match action {
             Action::Prepare(prepare) => self.prepare(task, &prepare),
             Action::Start { deadline } => self.start(task, deadline),
+            Action::CheckConnections { pid } => {
+                Ok(Outcome::ConnectionsChecked { has_clients: has_clients(pid) })
+            }
             Action::Stop => {
                 self.runtime.stop(task).map(|_| Outcome::Signalled).map_err(StepError::from)
             }

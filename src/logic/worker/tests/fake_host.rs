@@ -65,6 +65,9 @@ impl World {
                 }
                 Outcome::Started { pid: 5 }
             }
+            (Action::CheckConnections { pid }, Ok(())) => {
+                Outcome::ConnectionsChecked { has_clients: pid % 2 == 0 }
+            }
             (Action::Stop | Action::Kill, Ok(())) => Outcome::Signalled,
             (Action::Clean, Ok(())) => Outcome::Cleaned,
             (Action::Remove, Ok(())) => Outcome::Removed,

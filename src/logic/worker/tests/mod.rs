@@ -16,7 +16,7 @@
 //! removed T (no manager has it on this node) | fence [[EPOCH.]TERM.]INDEX (of the assignments that follow)
 //! adopt T                      the last report's chain becomes history, its newest is assigned
 //! lost                         | heartbeat [alone]
-//! did T prepared|started|signalled|cleaned|removed|persisted|late
+//! did T prepared|started|clients|no-clients|signalled|cleaned|removed|persisted|late
 //! failed T text                | temporary T text | nostart T text (while it is prepared)
 //! exited T CODE [oom|lost|cut]  | applied N [PORT text]
 //! probed T CODE [text]|late|notrun
@@ -368,6 +368,8 @@ impl Harness {
                 Outcome::Prepared { check: HealthCheck::resolve(health, None) }
             }
             "started" => Outcome::Started { pid: 42 },
+            "clients" => Outcome::ConnectionsChecked { has_clients: true },
+            "no-clients" => Outcome::ConnectionsChecked { has_clients: false },
             "signalled" => Outcome::Signalled,
             "cleaned" => Outcome::Cleaned,
             "removed" => Outcome::Removed,
@@ -533,7 +535,7 @@ macro_rules! scripts {
 
 scripts! {
     adopt, backoff, chain, cutoff, exits, fencing, health, health_found, health_kept, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
-    retries, standby_lease, stop, writers, writers_of_binds
+    retries, draining, standby_lease, stop, writers, writers_of_binds
 }
 
 #[test]

@@ -193,7 +193,9 @@ impl World {
                 let desired = sent.is_none() || sent == Some(TaskState::Running) || promoted;
                 container == Container::Created && desired && !is_terminated
             }
-            Action::Stop | Action::Kill => container == Container::Running,
+            Action::CheckConnections { .. } | Action::Stop | Action::Kill => {
+                container == Container::Running
+            }
             Action::Clean | Action::Remove => container != Container::Running,
             Action::Persist => true,
         };

@@ -32,6 +32,7 @@ pub(super) fn format_action(action: &Action) -> String {
             format!("start by {:.1} s", deadline.0 as f64 / 1e6)
         }
         Action::Stop => "stop".to_owned(),
+        Action::CheckConnections { .. } => "check-connections".to_owned(),
         Action::Kill => "kill".to_owned(),
         Action::Clean => "clean".to_owned(),
         Action::Remove => "remove".to_owned(),

@@ -91,7 +91,7 @@ pub struct Listener {
     pub mode: PublishMode,
     /// The source address that the tasks see.
     pub source: Source,
-    /// The tasks that currently accept connections. If there are none, clients are reset.
+    /// The tasks that currently accept connections. Without one, the port refuses clients.
     pub backends: Vec<Backend>,
 }
 
@@ -250,6 +250,12 @@ impl RouteTable {
     /// Removes and returns a listener.
     pub fn remove(&mut self, key: &ListenKey) -> Option<Listener> {
         self.listeners.remove(key)
+    }
+
+    /// Removes all listeners and the floating IP.
+    pub fn remove_ingress(&mut self) {
+        self.listeners.clear();
+        self.overlay.remove(&OverlayKey::FloatingIp(()));
     }
 
     #[must_use]

@@ -256,7 +256,7 @@ impl Decoder {
                 return Err(FrameError::Flood);
             }
             frames.push_back(decode_control_frame(kind, &self.partial[HEADER_BYTES..])?);
-            self.partial.clear();
+            self.partial = Vec::new();
         }
     }
 }

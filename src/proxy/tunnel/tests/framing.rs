@@ -5,8 +5,6 @@ use std::os::fd::AsFd;
 
 use nix::errno::Errno;
 use nix::sys::socket::{Shutdown, recv, shutdown};
-use ring::aead::{AES_128_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use rustls::ConnectionTrafficSecrets;
 use skep_model::protocol::tunnel::{ControlFrame, data_header};
 
 use super::*;
@@ -15,43 +13,6 @@ use crate::net::pump::{Pump, Step};
 /// A DATA frame.
 fn data(bytes: &[u8]) -> Vec<u8> {
     [&data_header(bytes.len())[..], bytes].concat()
-}
-
-/// Encrypts the client's next TLS record, with any content type.
-fn raw_record(client: Tunnel, content_type: u8, body: &[u8]) -> Vec<u8> {
-    let Tls::Client(tls) = client.tls else { panic!("only the client's keys can be extracted") };
-    let (sequence, secrets) = tls.dangerous_into_kernel_connection().unwrap().0.tx;
-    let (cipher, key, iv) = match secrets {
-        ConnectionTrafficSecrets::Aes128Gcm { key, iv } => (&AES_128_GCM, key, iv),
-        ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (&CHACHA20_POLY1305, key, iv),
-        _ => panic!("unexpected cipher suite"),
-    };
-    let mut nonce: [u8; 12] = iv.as_ref().try_into().unwrap();
-    nonce[4..].iter_mut().zip(sequence.to_be_bytes()).for_each(|(byte, mask)| *byte ^= mask);
-    let mut payload = [body, &[content_type]].concat();
-    let length = u16::try_from(payload.len() + cipher.tag_len()).unwrap().to_be_bytes();
-    let header = [23, 3, 3, length[0], length[1]];
-    let nonce = Nonce::assume_unique_for_key(nonce);
-    LessSafeKey::new(UnboundKey::new(cipher, key.as_ref()).unwrap())
-        .seal_in_place_append_tag(nonce, Aad::from(header), &mut payload)
-        .unwrap();
-    [&header[..], &payload].concat()
-}
-
-#[test]
-fn tunnel_can_send_after_a_partial_handshake_message() {
-    const HANDSHAKE: u8 = 22;
-    // The tunnel only fails if garbage follows the partial message.
-    for (garbage, fails) in [(&[][..], false), (&[9; 40], true)] {
-        let (client, mut server) = tunnel_pair();
-        let socket = client.fd.try_clone().unwrap();
-        let partial = raw_record(client, HANDSHAKE, &[24]);
-        write(&socket, &[&partial, garbage].concat());
-        read_once(&mut server);
-        assert_eq!(server.failed, fails);
-        server.send_frame(ControlFrame::Ping, &mut buffers());
-        assert_eq!(server.failed, fails);
-    }
 }
 
 #[test]

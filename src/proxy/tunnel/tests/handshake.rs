@@ -4,7 +4,6 @@ use std::net::{TcpListener, TcpStream};
 
 use nix::errno::Errno;
 use nix::sys::epoll::{EpollEvent, EpollTimeout};
-use rustls::HandshakeKind;
 use skep_model::protocol::tunnel::ControlFrame;
 
 use super::*;
@@ -89,28 +88,6 @@ fn tunnel_that_outlived_its_certificate_gets_no_stream() {
         proxy.event(key, READ_ALL);
         assert_eq!(proxy.tunnel(key).is_some(), stays_open);
     }
-}
-
-/// TLS session resumption skips certificate verification, which is slow on low-end hardware.
-#[test]
-fn second_handshake_resumes_the_session() {
-    let [dialling, accepting] =
-        identities().map(|identity| TunnelCredentials::new(identity).unwrap());
-    let handshake = || {
-        let sockets = socket::pair().unwrap();
-        let tls = Tls::client(Arc::clone(&dialling.client), NODES[1]).unwrap();
-        let mut client = Tunnel::new(sockets.0, tls, Some(NODES[1]), State::Handshaking);
-        let tls = Tls::server(Arc::clone(&accepting.server)).unwrap();
-        let mut server = Tunnel::new(sockets.1, tls, None, State::Handshaking);
-        complete_handshake(&mut client, &mut server);
-        // Session tickets arrive after the handshake.
-        server.send_frame(ControlFrame::Ping, &mut buffers());
-        read_once(&mut client);
-        let Tls::Client(tls) = client.tls else { panic!("not a client connection") };
-        tls.handshake_kind()
-    };
-    assert_eq!(handshake(), Some(HandshakeKind::Full));
-    assert_eq!(handshake(), Some(HandshakeKind::Resumed));
 }
 
 #[test]

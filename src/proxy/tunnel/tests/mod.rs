@@ -3,6 +3,7 @@
 mod framing;
 mod handshake;
 mod pool;
+mod records;
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
@@ -107,9 +108,8 @@ fn buffers() -> Buffers {
 
 /// The dialling end of a tunnel, before the handshake.
 fn client_end(identity: &Identity, socket: OwnedFd) -> Tunnel {
-    let mut config = (*TunnelCredentials::new(identity.clone()).unwrap().client).clone();
-    config.enable_secret_extraction = true;
-    let tls = Tls::client(Arc::new(config), NODES[1]).unwrap();
+    let config = TunnelCredentials::new(identity.clone()).unwrap().client;
+    let tls = Tls::client(config, NODES[1]).unwrap();
     Tunnel::new(socket, tls, Some(NODES[1]), State::Handshaking)
 }
 
@@ -153,7 +153,7 @@ fn write(socket: &OwnedFd, bytes: &[u8]) {
 /// Encrypts `plain` as one TLS record.
 fn encrypt(tunnel: &mut Tunnel, plain: &[u8]) -> Vec<u8> {
     let mut record = vec![0; plain.len() + RECORD_OVERHEAD];
-    let length = tunnel.tls.encrypt(&mut [], plain, &mut record).unwrap();
+    let length = tunnel.tls.encrypt(plain, &mut record).unwrap();
     record.truncate(length);
     record
 }
