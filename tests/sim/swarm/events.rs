@@ -57,6 +57,11 @@ impl World {
                 }
                 self.step_manager(machine, mio::Input::Peer { from, message: *message });
             }
+            Event::Exit(machine, ..) | Event::Lease(machine, _)
+                if self.machines[machine].paused_until > self.now =>
+            {
+                self.queue.push(self.machines[machine].paused_until, event)
+            }
             Event::Exit(machine, task, pid, code) => {
                 self.on_container_exit(machine, task, pid, code)
             }

@@ -14,8 +14,8 @@ use skep_model::security::registry_auth;
 use skep_model::service::ContainerSpec;
 use skep_model::task::Task;
 
-use super::World;
 use super::machine::Machine;
+use super::{Scenario, World};
 use crate::faults::count;
 use crate::random::Stream;
 
@@ -33,7 +33,8 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 impl World {
     /// Half of the seeds run at the first level, unless their scenario needs a later one.
     pub(super) const fn feature_level(&self) -> u32 {
-        if self.scenario.files || self.scenario.moves || self.options.seed.is_multiple_of(2) {
+        let Scenario { files, moves, cloud, .. } = self.scenario;
+        if files || moves || cloud || self.options.seed.is_multiple_of(2) {
             FEATURE_LEVEL
         } else {
             1

@@ -170,8 +170,13 @@ pub(crate) fn run_slow_election(options: &RunOptions) -> RunStats {
 
 impl World {
     fn with_three_managers(seed: u64) -> Self {
+        Self::three_managers_of(Scenario::default(), seed)
+    }
+
+    /// A settled cluster of three managers, without clients or random faults.
+    pub(super) fn three_managers_of(scenario: Scenario, seed: u64) -> Self {
         let options = RunOptions { seed, faults: Some(BTreeSet::new()) };
-        let mut world = Self::new(&options, Scenario { jitter: true, ..Scenario::default() });
+        let mut world = Self::new(&options, Scenario { jitter: true, ..scenario });
         world.queue.take_matching(|event| matches!(event, Event::Client(..)));
         (world.faults_enabled, world.net.quality) = (false, LAN);
         world.machines.iter_mut().for_each(|it| it.disk.fsync = Span::from_millis(5));
@@ -181,7 +186,7 @@ impl World {
         world
     }
 
-    fn run_for(&mut self, span: Span) {
+    pub(super) fn run_for(&mut self, span: Span) {
         self.run_until(self.now + span, |_| false);
     }
 
@@ -216,14 +221,19 @@ impl World {
 
     /// Sends a read or a write to a manager.
     fn send_user_command(&mut self, host: usize) {
-        self.requests += 1;
-        let request = RequestId::new(u128::from(u64::MAX) + self.requests);
         let command = if self.random.one_in(Stream::Workload, 2) {
             Command::Read
         } else {
             let payload = self.requests.to_le_bytes().to_vec();
             Command::SetResource { kind: "test".to_owned(), name: "jitter".to_owned(), payload }
         };
+        self.send_command(host, command);
+    }
+
+    /// Sends a command that must succeed.
+    pub(super) fn send_command(&mut self, host: usize, command: Command) {
+        self.requests += 1;
+        let request = RequestId::new(u128::from(u64::MAX) + self.requests);
         self.jitter.pending.insert(request, self.now);
         let event = MachineEvent::Command(request, Box::new(command), Waiter::Client(0));
         self.schedule_on(host, Span::ZERO, event);

@@ -1,12 +1,13 @@
 //! A simulated host: its daemon (a worker and optionally a manager), disk, clock and containers.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
+use skep_logic::dispatcher::LocalAddress;
 use skep_logic::manager::Manager;
 use skep_logic::manager::io as mio;
 use skep_logic::mesh::MeshRecords;
@@ -15,6 +16,7 @@ use skep_logic::trust::TrustRecord;
 use skep_logic::worker::Worker;
 use skep_logic::worker::io as wio;
 use skep_logic::worker::queue::WorkerQueue;
+use skep_model::network::Subnet;
 use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::ManagerAddress;
 use skep_model::protocol::route::RouteTable;
@@ -34,6 +36,9 @@ use crate::random::{Random, Stream, random_bytes};
 /// A manager saves a snapshot after this many bytes of entries.
 const SNAPSHOT_BYTES: u64 = 20_000;
 
+/// The subnet of each host behind NAT. No other host can reach it.
+pub(super) const PRIVATE_SUBNET: Subnet = Subnet { base: Ipv4Addr::new(172, 31, 0, 0), prefix: 24 };
+
 pub(super) struct Machine {
     pub id: NodeId,
     /// The workload may make this node a manager.
@@ -52,6 +57,8 @@ pub(super) struct Machine {
     /// Incarnation of the daemon process.
     pub incarnation: u64,
     pub frozen_until: Time,
+    /// Until then the shims and containers are frozen too.
+    pub paused_until: Time,
     pub wake_at: Option<Time>,
     /// The daemon's mesh records when it last exited.
     pub cached_mesh: MeshRecords,
@@ -97,6 +104,7 @@ impl Machine {
             powered_on: false,
             incarnation: 0,
             frozen_until: Time(0),
+            paused_until: Time(0),
             wake_at: None,
             cached_mesh: MeshRecords::default(),
             table: Arc::default(),
@@ -137,6 +145,24 @@ impl Machine {
         }
     }
 
+    /// Every host but the first is behind 1:1 NAT, and has joined without an advertise address.
+    fn local_address(&self) -> LocalAddress {
+        if self.id == NodeId::new(1) {
+            return LocalAddress::Configured(self.address());
+        }
+        let address = SocketAddr::from((PRIVATE_SUBNET.nth(2).unwrap(), 2377));
+        LocalAddress::Detected { address, subnets: vec![PRIVATE_SUBNET] }
+    }
+
+    /// The `host:port` that the node registers with.
+    pub(crate) fn advertise(&self) -> String {
+        match self.local_address() {
+            LocalAddress::Configured(address) => address.to_string(),
+            LocalAddress::Detected { address, .. } => format!(":{}", address.port()),
+        }
+    }
+
+    /// The address at which the other hosts reach this one.
     pub(crate) fn address(&self) -> SocketAddr {
         let [.., high, low] = self.id.0.0.to_be_bytes();
         SocketAddr::from(([10, 9, high, low], 2377))
@@ -175,7 +201,7 @@ impl Machine {
         let (node, managers, seed) = (self.id, self.stored_managers.clone(), random_bytes(rng));
         self.node =
             Some(Box::new(Node::new(node::Config { node, worker, manager, managers, seed })));
-        self.process.inputs.push_back(node::io::Input::LocalAddress(self.address()));
+        self.process.inputs.push_back(node::io::Input::LocalAddress(self.local_address()));
     }
 
     /// Recovers the manager from its log.

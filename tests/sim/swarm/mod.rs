@@ -5,6 +5,7 @@ mod actions;
 mod binds;
 mod certificates;
 mod client;
+pub(crate) mod cloud;
 mod commands;
 mod connections;
 mod convergence;
@@ -263,6 +264,8 @@ struct Scenario {
     outages: bool,
     /// Three managers have slow disks or links, and no other fault.
     jitter: bool,
+    /// With `jitter`: the only faults are those of [`cloud`].
+    cloud: bool,
     /// The only faults are those of [`standbys::alone`] or [`standbys::age`].
     two_managers: bool,
 }

@@ -128,7 +128,7 @@ impl World {
         Some(Command::CreateService { spec: Box::new(spec.validate().unwrap()) })
     }
 
-    fn cut_off(&mut self, host: usize, span: Span) {
+    pub(super) fn cut_off(&mut self, host: usize, span: Span) {
         self.last_partition_id += 1;
         self.net.add_partition(self.last_partition_id, Partition::Halves { side: 1 << host });
         self.schedule(span, Event::Heal(self.last_partition_id));

@@ -203,6 +203,9 @@ impl ReferenceState {
                     self.invariant_one_desired_per_slot(task, unstable);
                     self.invariant_move_improves_spread(task, &before, unstable);
                 }
+                Effect::Put(Stored::Node(node)) => {
+                    super::cloud::invariant_a_node_keeps_its_public_address(node);
+                }
                 Effect::Put(Stored::Service(service)) => {
                     self.invariant_no_port_or_vip_twice(service);
                     self.invariant_only_the_user_starts_a_stopped_service(service, decoded.request);

@@ -48,7 +48,7 @@ impl World {
             role,
             certificate,
             source: it.address(),
-            advertise: it.address().to_string(),
+            advertise: it.advertise(),
             description: it.description(),
             feature_level: it.feature_level,
             fence: it.worker().expect("the daemon runs").fence(),
