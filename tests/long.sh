@@ -12,10 +12,10 @@ cd "$top"
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
   standby:25 hint:10 boards:40 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
-  upgrade:25 systemd:1 bench:260 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:60 booted:30)
+  upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
-  stack_config docker_swarm)
+  stack_config docker_swarm cloud connections)
 stage_results=target/long/stages.txt
 
 # Runs SEEDS seeds of each scenario, from SEED_START. The default takes 120 CPU minutes.
@@ -165,6 +165,7 @@ stage_vm() {
   tests/vm.sh --wireguard
   tests/vm.sh --systemd
   tests/vm.sh --docker
+  tests/vm.sh --connections
 }
 
 # The guide for two machines on two booted VMs with USB disks: upgrades, shutdowns, power cuts and cron.

@@ -5,13 +5,14 @@
 # upgrade, and nothing is left of it all.
 #
 #   sudo tests/vm.sh [--arch amd64|arm64] [--rounds N] [--seed N] [--keep]
-#     [--storage|--apparmor|--config|--freezer|--hint|--clock|--wireguard|--systemd|--docker]
+#     [--storage|--apparmor|--config|--freezer|--hint|--clock|--wireguard|--systemd|--docker|--connections]
 #
 # Each of the last options runs its script in tests/vm instead: --storage tests NFS and CIFS volumes, --apparmor the
 # containers' profiles, --config the configuration file under systemd, --freezer the pause of a round, --clock
 # scheduled jobs, --wireguard the kill switch, --systemd tests/systemd.sh on cgroup v2, and --docker skep beside
 # Docker, in both installation orders and after a reboot. --hint runs the tests of the write hint from the static
-# unit test binary that $UNIT_TESTS names.
+# unit test binary that $UNIT_TESTS names. --connections runs tests/bench/connections.sh with $COUNT connections,
+# for the cases in $CASES (default: default,client).
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of
@@ -34,6 +35,7 @@ while [ $# -gt 0 ]; do
   --apparmor | --config | --freezer | --hint | --clock) variant=${1#--}; shift ;;
   --wireguard) variant=wireguard servers=,wireguard-tools; shift ;;
   --storage) variant=storage servers=,nfs-kernel-server,samba; shift ;;
+  --connections) variant=connections servers=,python3,procps,jq,busybox-static; shift ;;
   # These two share one cached system.
   --systemd | --docker) variant=${1#--} servers=,python3,binutils,procps downloads=docker.io; shift ;;
   *) die "unknown argument: $1" ;;
@@ -56,9 +58,10 @@ bin=${SKEP_BIN:-$(ls dist/skep-*-"$processor" 2>/dev/null | head -n 1 || :)}
 [ -x "$bin" ] || die "no binary: cross/build.sh $processor, or set SKEP_BIN"
 [ "$variant" != hint ] || [ -x "${UNIT_TESTS:-}" ] || die "set UNIT_TESTS, or run tests/long.sh hint"
 
-cache=$top/target/vm boot_seconds_max=${VM_BOOT_SECONDS:-600} disk_mib=1024
+cache=$top/target/vm boot_seconds_max=${VM_BOOT_SECONDS:-600} disk_mib=1024 memory_mib=768
 [ "$variant" != docker ] || disk_mib=2048 boot_seconds_max=${VM_BOOT_SECONDS:-1200}
 [[ $variant != @(systemd|hint) ]] || boot_seconds_max=${VM_BOOT_SECONDS:-900}
+[ "$variant" != connections ] || memory_mib=2048 boot_seconds_max=${VM_BOOT_SECONDS:-5400}
 packages=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod,apparmor
 # The name of the cached system changes with its packages.
 work=$cache/run-$$ system=$cache/system-$arch-$(cksum <<<"$packages$servers$downloads" | cut -d" " -f1).tar
@@ -128,6 +131,8 @@ disk() {
   install -m 755 tests/vm/guest.sh "$root/usr/local/bin/vmtest"
   install -m 755 -D -t "$root/usr/local/lib/vmtest" tests/vm/*
   cp --parents tests/systemd.sh tests/lib/{cgroups,isolate,sandbox,self-test,stages,tools}.sh "$root/usr/local/lib/vmtest"
+  [ "$variant" != connections ] || cp -r --parents tests/bench/connections{,.sh} \
+    tests/lib/{budgets,images,install,measure,nodes}.sh "$root/usr/local/lib/vmtest"
   install -m 755 "$machine/root/bin/busybox" "$root/usr/local/bin/busybox"
   printf '%s\n' '/dev/vda / ext4 rw,noatime 0 1' >"$root/etc/fstab"
   echo vm >"$root/etc/hostname"
@@ -167,7 +172,7 @@ boot() {
   console=$work/console-$(printf %02d "$boots").txt
   : >"$console"
   truncate -s 64K "$work/expect.raw"
-  "${emulator[@]}" -accel "${VM_ACCEL:-tcg}" -smp 1 -m 768 \
+  "${emulator[@]}" -accel "${VM_ACCEL:-tcg}" -smp 1 -m "$memory_mib" \
     -display none -monitor none -no-reboot -serial "file:$console" \
     -kernel "$machine"/boot/vmlinuz-* -initrd "$work/initramfs.gz" \
     -append "console=$console_device quiet loglevel=4 systemd.show_status=0 mitigations=off vmtest=$*" \
@@ -256,7 +261,11 @@ initramfs
 disk
 RANDOM=$seed boots=0
 if [ -n "$variant" ]; then
-  if [ "$variant" = docker ]; then docker_boots; else lives "$variant"; fi
+  case $variant in
+  docker) docker_boots ;;
+  connections) lives connections "count=${COUNT:-}" "cases=${CASES:-}" ;;
+  *) lives "$variant" ;;
+  esac
   echo "vm: passed: $arch, $variant ($((SECONDS / 60)) min $((SECONDS % 60)) s)"
   exit
 fi

@@ -139,7 +139,9 @@ churn() {
 case $phase in
 poor) poor ;;
 first) first ;;
-storage | apparmor | config | freezer | hint | clock | wireguard | systemd | docker) "/usr/local/lib/vmtest/$phase.sh" || fail "$phase" ;;
+storage | apparmor | config | freezer | hint | clock | wireguard | systemd | docker | connections)
+  "/usr/local/lib/vmtest/$phase.sh" || fail "$phase"
+  ;;
 again) again; churn ;;
 last) again; gone ;;
 esac
