@@ -176,11 +176,17 @@ fn check_existing(
     let host = catalog.node_name(*node);
     let mut live = catalog.store.nodes().filter(|it| !catalog.is_down(it.id));
     if catalog.is_down(*node) && live.any(|it| it.display_name() == host) {
-        return Err(Problem::new(format!(
+        let problem = Problem::new(format!(
             "its standby is on an earlier {host}, which has joined again as a new node"
-        ))
-        .mention("run", format!("skep node rm {node}"))
-        .advise(" first"));
+        ));
+        let remove = format!("skep node rm {node}");
+        let is_manager = catalog.store.node(*node).is_some_and(|it| it.manager.is_some());
+        let problem = if is_manager {
+            problem.mention("run", format!("skep node demote {node}")).mention(" and", remove)
+        } else {
+            problem.mention("run", remove)
+        };
+        return Err(problem.advise(" first"));
     }
     Ok(())
 }
