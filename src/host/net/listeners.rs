@@ -116,6 +116,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_an_open_connection_from_outside_to_a_listening_port_is_a_client() {
+        let hex = |ip: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(ip));
+        let (own, loopback) = (hex([10, 0, 0, 2]), hex([127, 0, 0, 1]));
+        for (case, address, port, state, expected) in [
+            ("established", &own, "0050", "01", true),
+            ("half-closed by the client", &own, "0050", "08", true),
+            ("closed by the server", &own, "0050", "05", false),
+            ("outgoing", &own, "9C40", "01", false),
+            ("a health check", &loopback, "0050", "01", false),
+        ] {
+            let table = [
+                "sl local_address rem_address st".to_owned(),
+                "0: 00000000:0050 00000000:0000 0A".to_owned(),
+                format!("1: {address}:{port} {own}:1538 {state}"),
+            ];
+            assert_eq!(lists_client(table.into_iter()), expected, "{case}");
+        }
+    }
+
+    #[test]
     fn finds_listeners_and_their_program_but_no_connections() {
         let tcp = TcpListener::bind("127.0.0.53:0").unwrap();
         let udp = UdpSocket::bind("127.0.0.53:0").unwrap();

@@ -404,7 +404,7 @@ fn start_proxy(root: &TestRoot, args: &[&str]) {
 #[test]
 fn one_task_cannot_exhaust_the_connection_limit() {
     in_new_netns(|root| {
-        start_proxy(root, &["--max-flows", "64"]);
+        start_proxy(root, &["--max-flows", "48"]);
         let mut node = Node::new(root);
         let addr = SocketAddr::from((address(2, 4), 80));
         let listener = Listener {

@@ -252,19 +252,44 @@ fn unresponsive_task_is_skipped_with_backoff() {
 }
 
 #[test]
+fn a_refusing_port_stays_bound_survives_a_takeover_and_reopens_by_itself() {
+    in_namespace(|| {
+        let mut proxy = ProxyFixture::new();
+        let backend = addr("127.0.0.1:9");
+        proxy.set_routes(&[(tcp(80), &[backend]), (tcp(81), &[])]);
+        let is_refused = |at| name_at(at).unwrap_err().kind() == ErrorKind::ConnectionRefused;
+        eventually("the port refuses", || is_refused("127.0.0.1:80"));
+        for at in ["0.0.0.0:80", "127.0.0.1:81"] {
+            let taken = TcpListener::bind(at).unwrap_err();
+            assert_eq!(taken.kind(), ErrorKind::AddrInUse, "{at}");
+        }
+
+        proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config("build-2")).unwrap());
+        assert!(is_refused("127.0.0.1:81"));
+        eventually("the port refuses again", || is_refused("127.0.0.1:80"));
+        echo_task("127.0.0.1:9", "one");
+        eventually("the port reopens", || name_at("127.0.0.1:80").is_ok());
+        proxy.set_routes(&[(tcp(81), &[backend])]);
+        assert_eq!(name_at("127.0.0.1:81").unwrap(), "one");
+    });
+}
+
+#[test]
 fn client_is_reset_without_a_reachable_backend() {
     in_namespace(|| {
         let mut proxy = ProxyFixture::new();
         let (one, two) = (addr("127.0.0.1:8"), addr("127.0.0.1:9"));
         proxy.set_routes(&[(tcp(80), &[one, two]), (tcp(81), &[])]);
-        for at in ["127.0.0.1:80", "[::1]:80", "127.0.0.1:81"] {
+        for at in ["127.0.0.1:80", "[::1]:80"] {
             let error = name_at(at).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{at}");
         }
+        let without_task = name_at("127.0.0.1:81").unwrap_err();
+        assert_eq!(without_task.kind(), ErrorKind::ConnectionRefused);
         let stats = proxy.dataplane().stats().unwrap();
         assert_eq!(
             stats.routes.iter().map(|r| (r.active, r.unserved)).collect::<Vec<_>>(),
-            [(0, 2), (0, 1)]
+            [(0, 2), (0, 0)]
         );
         // A backend that starts listening is used despite its earlier failures.
         let one = echo_task("127.0.0.1:9", "two");
