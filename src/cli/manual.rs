@@ -32,9 +32,9 @@ macro_rules! pages {
     };
 }
 
-static GUIDES: [Page; 11] = pages!["guides":
-    "concepts", "hardware", "first-cluster", "two-machines", "from-compose", "https", "dead-node",
-    "offsite-backup", "unattended", "remote-deploy", "web-managers",
+static GUIDES: [Page; 12] = pages!["guides":
+    "concepts", "hardware", "first-cluster", "two-machines", "from-compose", "https", "cloud",
+    "dead-node", "offsite-backup", "unattended", "remote-deploy", "web-managers",
 ];
 
 static REFERENCE: [Page; 28] = pages!["reference":
