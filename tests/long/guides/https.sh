@@ -4,7 +4,9 @@
 
 acme_directory=https://$router:14000/dir
 
+# Starts Pebble unless it runs, and pushes the images of the proxies, which trust it.
 start_pebble() {
+  [ ! -d "$work/pebble" ] || return 0
   mkdir "$work/pebble"
   openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=pebble -addext "subjectAltName=IP:$router" \
     -keyout "$work/pebble/key.pem" -out "$work/pebble/cert.pem" 2>/dev/null
@@ -15,6 +17,7 @@ start_pebble() {
     pebble -config "$work/pebble/config.json" -dnsserver "$router:53" >"$work/pebble/log" 2>&1 &
   server_pids+=($!)
   wait_for "Pebble" fetch --cacert "$work/pebble/cert.pem" -o "$work/pebble/root.pem" "https://$router:15000/roots/0"
+  push_proxies "$work/pebble/cert.pem"
 }
 
 count_orders() { grep -c 'Added order' "$work/pebble/log" || :; }
@@ -107,7 +110,6 @@ prepare_sites() {
 
 test_https() {
   start_pebble
-  push_proxies "$work/pebble/cert.pem"
 
   say "== Caddy"
   prepare_sites

@@ -1,8 +1,8 @@
 # shellcheck shell=bash disable=SC2154 # The files in lib/ set the shared variables.
 # Tests remote-deploy.md through sshd, from a laptop and from a CI runner. Both build with Buildah, as root.
 
-# Starts a machine that has skep, a builder and the project.   usage: new_client MACHINE
-new_client() {
+# Starts a machine that has skep, a builder and the empty directory `site`.   usage: new_builder MACHINE
+new_builder() {
   new_machine "$1"
   as "root@$1" 'bash -e' >/dev/null <<SCRIPT
 sh /home/pi/install.sh /home/pi
@@ -11,6 +11,11 @@ printf '[storage]\ndriver = "vfs"\ngraphroot = "/srv/disk/images"\nrunroot = "/r
 mkdir site
 echo 'export SKEP_BUILDER=buildah; cd site' >.session
 SCRIPT
+}
+
+# Starts such a machine with the guide's project.
+new_client() {
+  new_builder "$1"
   save_block "root@$1" site/Dockerfile 'COPY index.html'
   save_block "root@$1" site/compose.yaml 'build: .'
 }

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs the commands and files of the README and the guides, and checks what they show and promise.
 #   usage: sudo tests/long/guides/run.sh [GUIDE…]          SKEP names a binary. VERBOSE=1 prints all output.
-#   GUIDE is one of: readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy (default: all)
+#   GUIDE is one of: readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy cloud
+#   (default: all)
 #
 # Each guide has a script in tests/long/guides, which fails unless it has used every fenced block of the
 # guide. The machines have the guides' names and addresses, on a bridge without an uplink. Their
@@ -12,6 +13,7 @@ set -euo pipefail
 . tests/lib/registry.sh
 . tests/long/guides/lib/blocks.sh
 . tests/long/guides/lib/machines.sh
+. tests/long/guides/lib/cloud-network.sh
 . tests/long/guides/lib/images.sh
 . tests/long/guides/first-cluster.sh
 . tests/long/guides/readme.sh
@@ -21,8 +23,9 @@ set -euo pipefail
 . tests/long/guides/offsite-backup.sh
 . tests/long/guides/unattended.sh
 . tests/long/guides/remote-deploy.sh
+. tests/long/guides/cloud.sh
 
-guides=(readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy)
+guides=(readme first-cluster two-machines https dead-node offsite-backup unattended remote-deploy cloud)
 
 # Prints a block with all differences between the guides and what the test runs.
 substitute() {
@@ -39,6 +42,13 @@ substitute() {
   printf '%s\n' "$text"
 }
 
+need_proxies() {
+  need_packages pebble:pebble
+  # Debian's Caddy is too old for the PROXY protocol.
+  need_conda caddy 'caddy>=2.8' caddy
+  need_conda traefik 'traefik>=3' traefik
+}
+
 [ $# -gt 0 ] || set -- "${guides[@]}"
 for guide; do
   [[ " ${guides[*]} " = *" $guide "* ]] || die "unknown guide '$guide': use one of ${guides[*]}"
@@ -49,10 +59,11 @@ need_registry
 compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null || apt_get postgresql
 for guide; do
   case $guide in
-  https) need_packages caddy:caddy pebble:pebble && need_conda traefik 'traefik>=3' traefik ;;
+  https) need_proxies ;;
   offsite-backup) need_packages restic:restic cron:cron ;;
   unattended) need_packages python3:python3 cron:cron ;;
   remote-deploy) need_packages buildah:buildah ;;
+  cloud) need_proxies && need_packages buildah:buildah haproxy:haproxy /usr/bin/python3:python3 && need_docker_client ;;
   esac
 done
 need_skep debug
@@ -65,6 +76,8 @@ clean_up() {
     print_diagnostics >&2
     say "error: the guide ${guide:-} failed; its last block was ${block_name:-none}"
   fi
+  # This ends the clients of cloud.sh.
+  rm -f "$work/load/running"
   remove_machines
   stop_servers
   umount "$work/layers"

@@ -47,10 +47,22 @@ SCRIPT
     StopSignal: "SIGINT"}')"
 }
 
+# The base image of shop.py, with Python and psql.
+push_shop_base() {
+  local root=$work/images/shop-base library psql
+  library=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+  psql=$(find /usr/lib/postgresql -path '*/bin/psql' | sort -V | tail -n 1)
+  install_programs "$root" /usr/bin/python3 "$psql"
+  tar -c --exclude={'config-*',test} -C / "${library#/}" | tar -x -C "$root"
+  push_image shop-base:1 "$(jq -n --arg path "/bin:/usr/bin:${psql%/*}" \
+    '{Cmd: ["python3", "/shop.py"], Env: ["PATH=\($path)"]}')"
+}
+
 # Both proxies trust only the given CA.   usage: push_proxies CA_FILE
 push_proxies() {
   local root=$work/images/caddy
-  install_programs "$root" /usr/bin/caddy
+  install_programs "$root" /usr/bin/env
+  install "$tools/caddy/bin/caddy" "$root/usr/bin/caddy"
   install -D "$1" "$root/etc/ssl/certs/ca-certificates.crt"
   push_image caddy:2 '{"Cmd": ["/usr/bin/caddy", "run", "--config", "/etc/caddy/Caddyfile", "--adapter", "caddyfile"],
     "Env": ["XDG_DATA_HOME=/data", "XDG_CONFIG_HOME=/config"]}'

@@ -1,7 +1,8 @@
 # shellcheck shell=bash disable=SC2154 # run.sh sets $top and $work.
 # Machines on which a guide can install packages, add users and write to /etc. Each has its own
 # namespaces and an overlay of this machine's root file system. The caller's network namespace is
-# their LAN, and has the name server and the registry.
+# their LAN, and has the name server and the registry. cloud-network.sh connects the VMs and their
+# load balancer.
 
 router=192.168.1.1
 floating_ip=192.168.1.50
@@ -9,6 +10,7 @@ mirror=$router:5000
 declare -A addresses=(
   [pi1]=192.168.1.11 [pi2]=192.168.1.12 [pi3]=192.168.1.13 [pi4]=192.168.1.14
   [laptop]=192.168.1.21 [ci]=192.168.1.22 [backup.example.net]=192.168.1.30
+  [balancer]=203.0.113.10 [vm1]=203.0.113.11 [vm2]=203.0.113.12 [vm3]=203.0.113.13
 )
 # The PID 1 of each running machine, and its parent.
 declare -A init_pids unshare_pids
@@ -28,6 +30,7 @@ start_network() {
   for name in "${!addresses[@]}"; do records+=("--host-record=$name,${addresses[$name]}"); done
   dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ "${records[@]}" \
     --host-record=localhost,127.0.0.1 "--host-record=blog.example.com,wiki.example.com,$floating_ip" \
+    "--host-record=shop.example.com,${addresses[balancer]}" \
     >"$work/dnsmasq.log" 2>&1 &
   server_pids+=($!)
   registry_start "$work/registry" "$mirror"
@@ -38,6 +41,7 @@ stop_servers() {
   kill "${server_pids[@]}"
   wait "${server_pids[@]}"
   ip link del br0
+  stop_cloud_network
 }
 
 build_release() {
@@ -88,16 +92,30 @@ has_booted() {
   init_pids[$1]=$(pgrep -P "${unshare_pids[$1]}") && [ -e "/proc/${init_pids[$1]}/root/run/booted" ]
 }
 
+mac_address() { echo "02:00:00:00:00:${addresses[$1]##*.}"; }
+
+# Runs `ip` in the network namespace that has the other end of a machine's eth0.   usage: switch_ip MACHINE ARGUMENT…
+switch_ip() { if [[ $1 = vm* ]]; then ip -n "gateway-$1" "${@:2}"; else ip "${@:2}"; fi; }
+
+connect_machine() {
+  local bridge=br0 address=${addresses[$1]} gateway=$router
+  case $1 in
+  vm*) bridge=lan address=10.0.${1#vm}.4 gateway=10.0.${1#vm}.1 ;;
+  balancer) bridge=public gateway=$public_router ;;
+  esac
+  switch_ip "$1" link add "p${addresses[$1]##*.}" up master $bridge type veth \
+    peer eth0 address "$(mac_address "$1")" netns "${init_pids[$1]}"
+  as "root@$1" "ip link set lo up && ip link set eth0 up && ip address add $address/24 dev eth0 &&
+    ip route add default via $gateway"
+}
+
 power_on() {
-  local number=${addresses[$1]##*.}
   unshare --mount --net --pid --uts --ipc --fork --kill-child \
     bash -c "$(declare -f boot_machine); boot_machine \"\$@\"" init "$1" "$work"/{machines,layers}/"$1" \
     </dev/null >>"$work/boot.log" 2>&1 &
   unshare_pids[$1]=$!
   wait_for "$1 to boot" has_booted "$1"
-  ip link add "p$number" up master br0 type veth peer eth0 address "02:00:00:00:00:$number" netns "${init_pids[$1]}"
-  as "root@$1" "ip link set lo up && ip link set eth0 up && ip address add ${addresses[$1]}/24 dev eth0 &&
-    ip route add default via $router"
+  connect_machine "$1"
 }
 
 # Does what skep.service does at boot.
@@ -107,7 +125,7 @@ start_daemon() { as "root@$1" 'mkdir /run/skep && setsid --fork skep daemon >/ru
 power_off() {
   local tag tags
   tags=$(as "root@$1" 'nft list tables' | sed -n 's/.* skep_\([0-9a-z]*\)$/\1/p')
-  ip link del "p${addresses[$1]##*.}"
+  switch_ip "$1" link del "p${addresses[$1]##*.}"
   kill -KILL "${init_pids[$1]}"
   wait "${unshare_pids[$1]}" 2>/dev/null || :
   unset "init_pids[$1]"
@@ -127,8 +145,9 @@ remove_machines() {
   for name in "${!addresses[@]}"; do remove_machine "$name"; done
 }
 
-# Starts a blank machine that has the user pi, with the release in pi's home directory.
+# Starts a blank machine that has the release in its user's home directory.   usage: new_machine NAME [USER]
 new_machine() {
+  local user=${2:-pi}
   mkdir -p "$work/machines/$1" "$work/layers/$1"/{upper,work,dpkg-upper,dpkg-work,root}
   power_on "$1"
   # The names of a daemon's cgroups come from its data root, which must therefore be unique.
@@ -138,14 +157,15 @@ rm -f /etc/hosts /etc/resolv.conf /etc/ssh/ssh_host_*
 echo "127.0.0.1 localhost" >/etc/hosts
 echo "nameserver $router" >/etc/resolv.conf
 echo '{"data-root": "/srv/disk/$$-$disk_count", "registry-mirrors": ["http://$mirror"]}' >/etc/skep/daemon.json
-id pi >/dev/null 2>&1 || useradd --user-group pi
-usermod --password '*' --shell /bin/bash --home /home/pi pi
-install -d -o pi -g pi /home/pi
-echo 'pi ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/pi
+groupadd -f $user
+id $user >/dev/null 2>&1 || useradd --gid $user $user
+usermod --password '*' --shell /bin/bash --home /home/$user $user
+install -d -o $user -g $user /home/$user
+echo '$user ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/$user
 mkdir /boot/firmware /usr/local/{bin,sbin}
 echo 'console=tty1 rootwait' >/boot/firmware/cmdline.txt
 SCRIPT
-  tar -C "$work/release" -c . | as "pi@$1" 'tar -x'
+  tar -C "$work/release" -c . | as "$user@$1" 'tar -x'
 }
 
 start_sshd() {
@@ -165,7 +185,7 @@ print_diagnostics() {
   local name
   grep -v sigprocmask "$work/boot.log"
   for name in "${!init_pids[@]}"; do
-    [[ $name = pi* ]] || continue
+    [[ $name = pi* || $name = vm* ]] || continue
     echo "==> $name"
     # shellcheck disable=SC2016 # The machine's shell expands the command.
     as "root@$name" 'tail -n 10 /run/skep/daemon.log; for service in $(skep service ls -q); do
