@@ -59,11 +59,6 @@ impl Context {
         })
     }
 
-    /// Makes each published TCP port listen if a task can answer, and refuse clients otherwise.
-    pub(super) fn update_listening(&mut self) {
-        self.routes.ports.update_listening(&self.poller, self.admission.client_interest());
-    }
-
     /// Tells the user that a connection has been refused or delayed.
     pub(super) fn report_limit(&self, limit: Limit) {
         self.limit_warning.report(limit, self.limits.flows, self.now);

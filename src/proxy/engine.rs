@@ -119,7 +119,7 @@ impl Engine {
         let started = Instant::now();
         let mut events = vec![EpollEvent::empty(); EVENTS_MAX];
         // Until the takeover was confirmed, the previous proxy accepted on the same sockets.
-        self.cx.update_listening();
+        self.update_listening();
         while !self.is_finished() {
             if self.cx.admission.take_changed() {
                 self.tunnels.update_interest(&self.cx);
@@ -151,8 +151,18 @@ impl Engine {
                 && self.udp.len() == 0
                 && self.tunnels.is_empty()
                 && !self.dns.is_forwarding()
+                && !self.control.awaits_predecessors()
         };
         self.stopped || (self.cx.draining && idle())
+    }
+
+    /// Makes each published TCP port listen if a task can answer, and refuse clients otherwise. The
+    /// sockets stay as they are while a successor shares them.
+    fn update_listening(&mut self) {
+        let Self { cx, control, .. } = self;
+        if !control.has_successor() {
+            cx.routes.ports.update_listening(&cx.poller, cx.admission.client_interest());
+        }
     }
 
     fn dispatch(&mut self, tag: Tag, events: EpollFlags) {
@@ -175,6 +185,7 @@ impl Engine {
             Tag::Redirect(socket) => self.dispatch_redirected(socket),
             Tag::ControlListener => self.control.accept(cx),
             Tag::Control(key) => self.dispatch_control(key),
+            Tag::Predecessor => self.control.on_predecessor_event(cx),
             Tag::FloatingIp => self.floating_ip.on_event(cx, self.control.is_connected()),
         }
         self.tcp.handle_stream_events(&mut self.cx, &mut self.tunnels);
@@ -223,7 +234,7 @@ impl Engine {
         match command {
             Command::ApplyRoutes(table, version) => {
                 let applied = self.apply_routes(table, version);
-                self.cx.update_listening();
+                self.update_listening();
                 self.control.respond(key, Message::Applied(applied));
             }
             Command::SetIdentity(identity) => {
@@ -318,13 +329,16 @@ impl Engine {
         dns.on_timers(cx);
         tunnels.on_timers(cx);
         tcp.reset_replaced(cx, tunnels);
-        tcp.probe_ports(cx, tunnels);
+        let has_probed = tcp.probe_ports(cx, tunnels);
         tcp.handle_stream_events(cx, tunnels);
         for incoming in tcp.take_incoming_datagrams() {
             udp.add_incoming(cx, incoming);
         }
         cx.admission.on_timers(cx.now);
         self.floating_ip.on_timers(cx, self.control.is_connected());
+        if has_probed {
+            self.update_listening();
+        }
     }
 
     /// The time until the next timer.

@@ -74,6 +74,8 @@ pub(super) enum Tag {
     ControlListener,
     /// A control connection.
     Control(Key),
+    /// The control connection to any replaced proxy.
+    Predecessor,
     /// The ARP socket of the floating IP.
     FloatingIp,
     /// A socket for redirected task traffic.
@@ -104,6 +106,7 @@ impl From<Tag> for u64 {
             Tag::ControlListener => (4, none),
             Tag::Control(key) => (5, key),
             Tag::FloatingIp => (11, none),
+            Tag::Predecessor => (12, none),
             Tag::Tunnel(key) => (6, key),
             Tag::TunnelListener => (7, none),
             Tag::Relay(key) => (14, key),
@@ -128,6 +131,7 @@ impl From<u64> for Tag {
             4 => Self::ControlListener,
             5 => Self::Control(key),
             11 => Self::FloatingIp,
+            12 => Self::Predecessor,
             6 => Self::Tunnel(key),
             7 => Self::TunnelListener,
             14 => Self::Relay(key),

@@ -56,6 +56,9 @@ pub(super) struct Control {
     connections: Slab<Connection>,
     /// Connections to the replaced proxies that are still draining.
     predecessors: Vec<Channel>,
+    /// Those of them that were told to shut down. This proxy outlasts them, so that the daemon can
+    /// still stop them through it.
+    awaited: Vec<Channel>,
     /// The connection to the previous proxy, until the takeover is confirmed.
     previous: Option<Channel>,
     refused: u64,
@@ -79,6 +82,7 @@ impl Control {
             build: build.to_owned(),
             connections: Slab::default(),
             predecessors: Vec::new(),
+            awaited: Vec::new(),
             previous: None,
             refused: 0,
         }
@@ -214,10 +218,7 @@ impl Control {
             }
             Message::Shutdown(shutdown) => {
                 self.respond(key, Message::Exiting);
-                for predecessor in &self.predecessors {
-                    let result = predecessor.try_send(&Message::Shutdown(shutdown), &[]);
-                    log_err!(debug, result, "cannot shut down a previous proxy");
-                }
+                self.shut_down_predecessors(cx, shutdown);
                 return Some(if shutdown.drain { Command::Drain } else { Command::Stop });
             }
             Message::Query => return Some(Command::SendStats),

@@ -9,16 +9,18 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use nix::sys::epoll::EpollFlags;
 use skep_base::collections::BTreeMap;
 use skep_model::protocol::control::parts::{Reassembler, changes};
 use skep_model::protocol::control::{
-    HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, SocketHandover,
+    HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, Shutdown, SocketHandover,
 };
 use skep_model::protocol::route::{ListenKey, OverlayRoute, RouteTable};
 use skep_os::seqpacket::{Channel, ControlError, Deadline};
 
 use super::{Command, Control};
 use crate::context::Context;
+use crate::poller::Tag;
 use crate::slab::Key;
 
 /// How long the old proxy blocks while the new one reads its state.
@@ -92,8 +94,7 @@ impl Control {
         identity: Option<&Identity>,
         sockets: &[(ListenKey, BorrowedFd<'_>)],
     ) {
-        let in_progress = self.connections.iter().any(|(_, connection)| connection.is_successor);
-        if cx.draining || self.lock.is_none() || in_progress {
+        if cx.draining || self.lock.is_none() || self.has_successor() {
             return self.refuse(cx, key, RefusalReason::Draining);
         }
         if let Err(e) = self.send_state(cx, key, identity, sockets) {
@@ -101,6 +102,35 @@ impl Control {
             self.connections.remove(key);
         } else if let Some(connection) = self.connections.get_mut(key) {
             connection.is_successor = true;
+        }
+    }
+
+    /// Whether a takeover by another proxy is in progress.
+    pub(crate) fn has_successor(&self) -> bool {
+        self.connections.iter().any(|(_, connection)| connection.is_successor)
+    }
+
+    /// Passes a shutdown on to the replaced proxies, and starts to wait for their exit.
+    pub(super) fn shut_down_predecessors(&mut self, cx: &Context, shutdown: Shutdown) {
+        for channel in std::mem::take(&mut self.predecessors) {
+            let result = cx.poller.add(&channel, EpollFlags::EPOLLIN, Tag::Predecessor);
+            log_err!(debug, result, "cannot watch a previous proxy");
+            self.awaited.push(channel);
+        }
+        for channel in &self.awaited {
+            let result = channel.try_send(&Message::Shutdown(shutdown), &[]);
+            log_err!(debug, result, "cannot shut down a previous proxy");
+        }
+    }
+
+    pub(crate) const fn awaits_predecessors(&self) -> bool {
+        !self.awaited.is_empty()
+    }
+
+    /// Discards the responses of the awaited proxies, and forgets those that have exited.
+    pub(crate) fn on_predecessor_event(&mut self, cx: &Context) {
+        for channel in self.awaited.extract_if(.., |channel| channel.try_recv().is_err()) {
+            cx.poller.remove(channel);
         }
     }
 

@@ -77,6 +77,10 @@ impl Port {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
+    pub(crate) const fn is_refusing(&self) -> bool {
+        self.is_refusing
+    }
+
     /// How many accepts to try per event. The extra call that returns `EAGAIN` only pays off when
     /// clients arrive in bursts, so the size adapts.
     pub(crate) const fn accept_batch(&self) -> usize {

@@ -28,12 +28,11 @@ impl Tcp {
                 return cx.report_limit(Limit::Node);
             }
             let Some(port) = cx.routes.ports.get_mut(key) else { return };
-            let Some(listener) = port.socket() else { return };
+            // The port may have closed since this event was reported.
+            let Some(listener) = port.socket().filter(|_| !port.is_refusing()) else { return };
             match socket::accept(listener) {
                 Ok(client) => self.admit(cx, tunnels, key, client),
                 Err(Errno::EAGAIN) => return port.set_accept_batch(count),
-                // The previous proxy made the shared socket refuse clients during a takeover.
-                Err(Errno::EINVAL) if socket::resume_listening(listener).is_ok() => return,
                 Err(errno) if cx.admission.should_retry_accept(errno, cx.now) => {}
                 Err(_) => return,
             }

@@ -29,6 +29,10 @@ const INTERVAL_US_MAX: u64 = 5_000_000;
 /// With the shortest interval, this bounds the number of a port's running probes.
 const PROBE_TIMEOUT_US: u64 = 3_000_000;
 
+/// After a port's tasks have refused for this long, they count as not using the port. The port
+/// listens again, and only its next client causes more probes.
+const UNUSED_AFTER_US: u64 = 600_000_000;
+
 /// The probes of all published ports.
 #[derive(Debug, Default)]
 pub(super) struct PortProbes {
@@ -77,14 +81,15 @@ impl PortProbes {
         }
     }
 
-    /// Closes the probes that have a result or have expired. Returns whether one has succeeded.
+    /// Closes the probes that have a result or have expired. Returns whether a port's probing has ended.
     fn collect(&mut self, cx: &mut Context, tunnels: &mut Tunnels) -> bool {
-        let mut has_succeeded = false;
+        let mut has_ended = false;
         self.running.retain(|running| {
             let result = running.probe.result(tunnels);
-            if result == Some(true) {
+            let unanswered = cx.routes.ports.get(running.port).and_then(|port| port.unanswered);
+            if unanswered.is_some_and(|it| ends_probing(result, cx.now - it.since)) {
                 cx.routes.record_answer(Target::Port(running.port));
-                has_succeeded = true;
+                has_ended = true;
             }
             let is_running = result.is_none() && cx.now < running.expires_at;
             if !is_running {
@@ -92,22 +97,24 @@ impl PortProbes {
             }
             is_running
         });
-        has_succeeded
+        has_ended
     }
 }
 
 impl Tcp {
-    /// Runs the probes, and makes the ports listen or refuse accordingly.
-    pub(crate) fn probe_ports(&mut self, cx: &mut Context, tunnels: &mut Tunnels) {
+    /// Runs the probes. Returns whether a port may have to open or close.
+    pub(crate) fn probe_ports(&mut self, cx: &mut Context, tunnels: &mut Tunnels) -> bool {
         let is_due = self.port_probes.start_at.take_if(|at| *at <= cx.now).is_some();
         if is_due {
             self.port_probes.start_due(cx, tunnels);
         }
-        let has_succeeded = self.port_probes.collect(cx, tunnels);
-        if is_due || has_succeeded {
-            cx.update_listening();
-        }
+        self.port_probes.collect(cx, tunnels) || is_due
     }
+}
+
+/// Whether a port needs no more probes after one with this result.
+fn ends_probing(is_accepted: Option<bool>, unanswered_us: u64) -> bool {
+    is_accepted.is_some_and(|is_accepted| is_accepted || unanswered_us >= UNUSED_AFTER_US)
 }
 
 /// Connects to one of the port's tasks. Successive values of `turn` choose each in turn.
@@ -123,4 +130,21 @@ fn start_probe(cx: &Context, tunnels: &mut Tunnels, key: Key, turn: usize) -> Op
     let target = StreamTarget::Port { port, protocol: Protocol::Tcp };
     let request = Open { task: task.task, target, client: address, destination: address };
     Probe::start(cx, tunnels, task, || Some(request))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unreachable_task_is_probed_without_end() {
+        for (is_accepted, minutes, ends) in [
+            (Some(true), 0, true),
+            (Some(false), 9, false),
+            (Some(false), 10, true),
+            (None, 99, false),
+        ] {
+            assert_eq!(ends_probing(is_accepted, minutes * 60_000_000), ends, "{is_accepted:?}");
+        }
+    }
 }

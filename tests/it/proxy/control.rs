@@ -262,6 +262,47 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
 }
 
 #[test]
+fn a_graceful_shutdown_awaits_a_replaced_proxy_and_then_stops_it() {
+    in_namespace(|| {
+        let mut proxy = ProxyFixture::new();
+        let server = echo_task("127.0.0.1:0", "one");
+        proxy.set_routes(&[(tcp(80), &[server])]);
+        let first = proxy.pid();
+        let mut open = connect("127.0.0.1:80");
+        assert_eq!(read_name(&mut open, 3).unwrap(), "one");
+        proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config("build-2")).unwrap());
+        let second = proxy.pid();
+        let (grace, started) = (Duration::from_millis(500), Instant::now());
+        Dataplane::shutdown_within(proxy.config("build-2"), grace).unwrap();
+        assert!(started.elapsed() >= grace);
+        eventually("both proxies exit", || !is_running(first) && !is_running(second));
+
+        // Without connections, the shutdown does not use its grace period.
+        for build in ["build-2", "build-3"] {
+            proxy.dataplane = Some(Dataplane::connect_or_spawn(proxy.config(build)).unwrap());
+        }
+        let started = Instant::now();
+        Dataplane::shutdown_within(proxy.config("build-3"), TIMEOUT).unwrap();
+        assert!(started.elapsed() < TIMEOUT);
+    });
+}
+
+/// The successor may be of a release that expects all inherited sockets to listen.
+#[test]
+fn no_port_refuses_clients_during_a_takeover() {
+    in_namespace(|| {
+        let mut proxy = ProxyFixture::new();
+        proxy.set_routes(&[(tcp(80), &[])]);
+        let deadline = Deadline::after(TIMEOUT);
+        let channel = Channel::connect(&proxy.socket()).unwrap();
+        channel.send(&Message::TakeOver(Hello { build: "build-2".to_owned() }), deadline).unwrap();
+        while !matches!(channel.recv(deadline).unwrap().message, Message::SocketHandover(_)) {}
+        proxy.set_routes(&[(tcp(80), &[]), (tcp(81), &[])]);
+        assert_eq!(name_at("127.0.0.1:80").unwrap_err().kind(), ErrorKind::ConnectionReset);
+    });
+}
+
+#[test]
 fn takeover_completes_after_its_parent_is_killed() {
     in_namespace(|| {
         let mut proxy = ProxyFixture::new();
