@@ -20,6 +20,7 @@ use skep_logic::view::View;
 use skep_logic::worker::{self, queue};
 use skep_logic::worker_session::ShutdownReason;
 use skep_model::address::{RPC_PORT, port_of};
+use skep_model::host_network::is_public;
 
 use super::{EventLoop, Exit};
 use crate::error::{RequestError, Responder, reply};
@@ -158,8 +159,10 @@ impl EventLoop {
                 reply(&reply_tx, Err(RequestError::AlreadySwarm))
             }
             Ok(_) => {
-                // Behind NAT, only the backup knows this worker's public address.
-                if let Some(address) = self.discovery.reached_at(Some(&request.store)) {
+                // Behind NAT, only the backup knows this worker's public address. A private one may
+                // be from a LAN that the worker has left.
+                let address = self.discovery.reached_at(Some(&request.store));
+                if let Some(address) = address.filter(|it| is_public(it.ip())) {
                     request.survivor.address = address.to_string();
                 }
                 self.exit = Some(Exit::Restore(request, reply_tx));
