@@ -1,7 +1,8 @@
 //! Host shutdown. These steps take at most [`STOP_TIMEOUT`]:
 //!
 //! 1. The proxy closes the published ports.
-//! 2. The containers get their stop signal once their clients have left, as in any planned stop.
+//! 2. The containers get their stop signal. If the cluster has other nodes, their clients first
+//!    have a moment to leave.
 //! 3. The proxy finishes the connections that it forwards to other nodes, and closes the rest. A
 //!    client would otherwise not notice that the host is off.
 //!
