@@ -87,17 +87,14 @@ impl Worker {
                         ActionKind::Remove => Some(Action::Remove),
                         ActionKind::Persist => Some(Action::Persist),
                     };
-                    match action {
-                        Some(action) => {
-                            state.current_action = Some(kind);
-                            state.cancel_sent = false;
-                            state.previously_persisted = state.persisted;
-                            let task_record =
-                                record_to_persist(state, kind, &self.networks, self.fence);
-                            out.push(Output::RunAction { task: *id, action, record: task_record });
-                        }
-                        None => needs_another_pass = true,
-                    }
+                    let Some(action) = action else {
+                        needs_another_pass = true;
+                        continue;
+                    };
+                    (state.current_action, state.cancel_sent) = (Some(kind), false);
+                    state.previously_persisted = state.persisted;
+                    let task_record = record_to_persist(state, kind, &self.networks, self.fence);
+                    out.push(Output::RunAction { task: *id, action, record: task_record });
                 }
             }
         }

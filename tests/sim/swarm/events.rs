@@ -23,7 +23,7 @@ use crate::trace::{self, trace};
 
 impl World {
     pub(super) fn handle_event(&mut self, event: Event) {
-        if let Some(until) = self.held_until(&event) {
+        if let Some(until) = self.held_until(&event).or_else(|| self.paused_until(&event)) {
             return self.queue.push(until, event);
         }
         match event {
@@ -56,11 +56,6 @@ impl World {
                     );
                 }
                 self.step_manager(machine, mio::Input::Peer { from, message: *message });
-            }
-            Event::Exit(machine, ..) | Event::Lease(machine, _)
-                if self.machines[machine].paused_until > self.now =>
-            {
-                self.queue.push(self.machines[machine].paused_until, event)
             }
             Event::Exit(machine, task, pid, code) => {
                 self.on_container_exit(machine, task, pid, code)
@@ -97,6 +92,12 @@ impl World {
             Event::RestoreDiskSpeed(machine) => self.machines[machine].disk.fsync = self.fsync,
         }
         self.invariant_one_container_runs_in_a_slot();
+    }
+
+    /// When a paused machine resumes, if the event belongs to one of its containers.
+    fn paused_until(&self, event: &Event) -> Option<Time> {
+        let (Event::Exit(machine, ..) | Event::Lease(machine, _)) = event else { return None };
+        Some(self.machines[*machine].paused_until).filter(|until| *until > self.now)
     }
 
     fn flap(&mut self, number: u64, partition: Partition, period: Span, times: u64) {
