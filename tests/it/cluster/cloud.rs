@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use super::{Cluster, address, run_ip, task_nodes};
+use crate::backup::{path_in, with_passphrase};
 use crate::budgets::time_budget;
+use crate::crash_recovery::power_cut;
 use crate::net::in_netns;
 use crate::node::{Node, run_checked};
 
@@ -90,6 +92,24 @@ fn managers_behind_nat_keep_their_public_addresses_when_they_lead() {
         let all = first.wait("the old leader", || managers(first).filter(|it| it.len() == 3));
         assert_eq!(Vec::from_iter(all.into_iter().map(|(address, _)| address)), expected);
     }
+}
+
+#[test]
+fn a_worker_behind_nat_that_takes_over_keeps_its_public_address() {
+    let mut cluster = behind_nat(2);
+    let (manager, worker) = (&cluster.nodes[0], &cluster.nodes[1]);
+    manager.ok(&["init", "--advertise-addr", &public_address(0)]);
+    let token = manager.ok(&["join-token", "-q", "worker"]);
+    worker.ok(&["join", "--token", &token, &public_address(0)]);
+    let file = path_in(manager, "backup");
+    manager.ok(&with_passphrase(manager, &["backup", &file]).each_ref().map(String::as_str));
+    power_cut(&mut cluster.nodes[0]);
+
+    let worker = &cluster.nodes[1];
+    let takeover = with_passphrase(worker, &["takeover", &file]);
+    worker.ok(&[&takeover.each_ref().map(String::as_str)[..], &["--force"]].concat());
+    let found = worker.wait("a leader", || managers(worker).filter(|it| !it.is_empty()));
+    assert_eq!(found, [(format!("{}:2377", public_address(1)), true)]);
 }
 
 fn connect(from: &Node, to: &str) -> io::Result<TcpStream> {
