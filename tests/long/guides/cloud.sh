@@ -242,25 +242,30 @@ last_orders_succeeded() {
   [ "$(tail -n 20 "$work/load/log" | awk -v since="$1" '$1 > since && $3 == "ok"' | wc -l)" = 20 ]
 }
 
+# Prints the failed requests that began after a time.   usage: failed_requests MICROSECONDS
+failed_requests() { awk -v since="$1" '$1 > since && $3 != "ok"' "$work/load/log"; }
+
 # Waits until the site works, and stops the clients. Sets $failed to the number of failed requests, and
-# $outage to the seconds from the first of them to the last.
+# $outage to the longest time without a confirmed order, in seconds.
 stop_load() {
   WAIT_SECONDS=120 wait_for "the site to accept orders" last_orders_succeeded "${EPOCHREALTIME/[.,]/}"
   rm "$work/load/running"
   wait "${load_pids[@]}"
-  read -r failed outage < <(sort -n "$work/load/log" | awk '$3 != "ok" { if (!count++) first = $1; last = $1 }
-    END { printf "%d %.0f\n", count, (last - first) / 1e6 }')
-  say "$failed of $(wc -l <"$work/load/log") requests failed, within $outage s"
+  failed=$(failed_requests 0 | wc -l)
+  outage=$(awk '$3 == "ok" { print $2 }' "$work/load/log" | sort -n |
+    awk 'NR > 1 && $1 - previous > longest { longest = $1 - previous } { previous = $1 }
+      END { printf "%.0f", longest / 1e6 }')
+  say "$failed of $(wc -l <"$work/load/log") requests failed, and the longest outage took $outage s"
 }
 
 check_no_request_failed() {
-  [ "$failed" = 0 ] || die "$1 lost requests: $(grep -v ' ok$' "$work/load/log")"
+  [ "$failed" = 0 ] || die "$1 lost requests: $(failed_requests 0)"
   say "ok: $1 loses no request"
 }
 
 # usage: check_outage DESCRIPTION MAX_SECONDS
 check_outage() {
-  [ "$outage" -le "$2" ] || die "after $1, requests failed for $outage s, expected at most $2 s"
+  [ "$outage" -le "$2" ] || die "after $1, the site was down for $outage s, expected at most $2 s"
   say "ok: after $1, the site works within $2 s"
 }
 
@@ -340,17 +345,19 @@ shut_down() {
 }
 
 check_loss_of_leader() {
-  local leader survivor
+  local leader survivor died_at
   leader=$(leader_of vm1)
   survivor=$(other_vm "$leader")
   [ "$leader" != "$(nodes_of vm1 shop_db)" ] || die "the leader has the database, so its loss would test nothing new"
   wait_until_spread
   start_load
   power_off "$leader"
+  died_at=${EPOCHREALTIME/[.,]/}
   eventually "a new leader marks $leader as down" Down status_of "$survivor" "$leader"
   eventually "the lost replica is replaced" 3/3 replicas_of "$survivor" shop_app
   stop_load
   check_outage "the loss of the leader" 10
+  expect "the loss of the leader fails only the requests under way" '' failed_requests "$died_at"
   expect "the loss of the leader loses no write" '' lost_orders "$survivor"
   expect "the managers keep their public addresses" \
     "${addresses[vm1]}:2377 ${addresses[vm2]}:2377 ${addresses[vm3]}:2377" manager_addresses "$survivor"
