@@ -396,7 +396,7 @@ fail_over() {
   ended_at=${EPOCHREALTIME/[.,]/}
   "$1" "$victim"
   stop_load
-  check_outage "$1 of the database's VM" 60
+  check_outage "$1 of the database's VM" 50
   expect "the certificate is the same" "$certificate" shop_certificate
   expect "Pebble has received no new order" "$orders" count_orders
 }
