@@ -365,21 +365,26 @@ check_loss_of_leader() {
 }
 
 check_shutdown_of_other_vm() {
-  local vm slow_request
+  local vm pid slow_requests=() cut=0
   vm=$(other_vm "$(nodes_of vm1 shop_db)")
   wait_until_spread
   start_load
-  visit_shop "$vm" /slow >/dev/null &
-  slow_request=$!
-  wait_for "a connection to $vm" has_connection_to "$vm"
+  # The VM forwards these orders. Its own replica gets some, and connects to the database during the shutdown.
+  for _ in {1..6}; do
+    visit_shop "$vm" /slow -X POST &
+    slow_requests+=($!)
+  done
+  wait_for "the connections to $vm" has_connections_to "$vm" 6
   shut_down "$vm"
-  wait $slow_request || die "the shutdown cut a request that $vm was forwarding"
+  for pid in "${slow_requests[@]}"; do wait "$pid" || cut=$((cut + 1)); done
+  [ $cut = 0 ] || die "the shutdown of $vm cut $cut of 6 requests that were under way"
   stop_load
   check_no_request_failed "the shutdown of a VM without the database"
   restart_vm "$vm"
 }
 
-has_connection_to() { ss -Htn state established dst "${addresses[$1]}:443" | grep -q .; }
+# usage: has_connections_to VM COUNT
+has_connections_to() { [ "$(ss -Htn state established dst "${addresses[$1]}:443" | wc -l)" -ge "$2" ]; }
 
 # Ends the database's VM under load, and waits for the failover. Sets $victim and $survivor, and $ended_at
 # in microseconds.   usage: fail_over shut_down|power_off

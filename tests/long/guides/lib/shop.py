@@ -1,7 +1,7 @@
 """The application that cloud.md deploys. It reads the name of its release from the file /release.
 
-GET /health fails in the release `broken`. Any other GET returns the release and the client's address,
-and GET /slow takes 1.5 s to do so. POST /ITEM takes 0.3 s, and stores ITEM in the table `orders`.
+GET /health fails in the release `broken`. Any other GET returns the release and the client's address.
+POST /ITEM waits for 0.3 s, or 1.2 s if ITEM is `slow`, and then stores ITEM in the table `orders`.
 
 The server keeps connections alive and exits at once on SIGTERM, so it does nothing to help a deploy.
 """
@@ -34,11 +34,10 @@ class Handler(BaseHTTPRequestHandler):
         if self.path == "/health":
             self.respond(500 if RELEASE == "broken" else 200, "")
         else:
-            time.sleep(1.5 if self.path == "/slow" else 0)
             self.respond(200, f"{RELEASE} {self.headers['X-Forwarded-For']}\n")
 
     def do_POST(self) -> None:
-        time.sleep(0.3)
+        time.sleep(1.2 if self.path == "/slow" else 0.3)
         psql = subprocess.run(
             ["psql", "-h", "db", "-U", "postgres", "-v", "ON_ERROR_STOP=1", "-v", f"item={self.path[1:]}"],
             input="INSERT INTO orders VALUES (:'item')",
