@@ -11,7 +11,7 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
-  standby:25 hint:10 boards:40 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:10 hosts:4 vpn:3
+  standby:25 hint:10 boards:40 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3
   upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
@@ -123,7 +123,7 @@ stage_builders() { tests/long/builders/run.sh; }
 # skep's and Docker's clients through a real sshd.
 stage_ssh() { tests/long/ssh/run.sh; }
 
-# The commands and files of the task guides, with PostgreSQL, Caddy, Traefik, restic and sshd.
+# The commands and files of the task guides, with PostgreSQL, Caddy, Traefik, Pebble, HAProxy, restic and sshd.
 stage_guides() { tests/long/guides/run.sh; }
 
 # Two nodes beside the real firewalld, ufw and dhcpcd.
