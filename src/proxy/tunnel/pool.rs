@@ -29,6 +29,7 @@ use super::stream::StreamStatus;
 use super::tls::Tls;
 use super::{IDLE_TIMEOUT_US, Peer, Tunnels};
 use crate::context::Context;
+use crate::limit_warning::Limit;
 use crate::net::socket;
 use crate::slab::{Key, earliest};
 
@@ -79,6 +80,15 @@ impl Peer {
         self.deferred.rotate_left(scanned);
         None
     }
+
+    /// The limit that keeps a stream to this peer, which is `node`, waiting.
+    fn reached_limit(&self, node: NodeId) -> Option<Limit> {
+        let count = self.busy;
+        let client = self.deferred.back().and_then(|request| request.client);
+        let client = client.filter(|_| !self.shares.permits(client, count));
+        let is_full = count >= OUTGOING_MAX && !self.queue.is_empty();
+        (is_full || client.is_some()).then_some(Limit::Streams { node, count, client })
+    }
 }
 
 impl Tunnels {
@@ -106,6 +116,9 @@ impl Tunnels {
             if tunnel.failed {
                 self.schedule(key);
             }
+        }
+        if let Some(limit) = self.peers.get(&node).and_then(|peer| peer.reached_limit(node)) {
+            cx.report_limit(limit);
         }
     }
 

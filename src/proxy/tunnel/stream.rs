@@ -12,10 +12,9 @@ use skep_base::id::NodeId;
 use skep_model::protocol::tunnel::{ControlFrame, Open, RefusalReason};
 
 use super::connection::{State, Tunnel};
-use super::pool::{OUTGOING_MAX, QueuedRequest};
+use super::pool::QueuedRequest;
 use super::{READS_MAX, Tunnels, fairness};
 use crate::context::Context;
-use crate::limit_warning::Limit;
 use crate::net::pump::{Pump, Step};
 use crate::routing::{Picked, Target};
 use crate::slab::Key;
@@ -88,11 +87,6 @@ impl Tunnels {
         }
         let client = (peer.busy >= fairness::COUNT_THRESHOLD).then(client_address).flatten();
         let client = client.map(|client| client.ip().to_canonical());
-        let is_over_share = !peer.shares.permits(client, peer.busy);
-        if is_over_share || peer.busy >= OUTGOING_MAX {
-            let client = client.filter(|_| is_over_share);
-            cx.report_limit(Limit::Streams { node, count: peer.busy, client });
-        }
         for queue in [&mut peer.queue, &mut peer.deferred] {
             if queue.len() > cx.admission.flows() {
                 // Prune closed streams, which would pile up while the node is unresponsive.

@@ -8,7 +8,7 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 
-use skep_base::id::TaskId;
+use skep_base::id::{NetworkId, TaskId};
 use skep_model::protocol::route::Backend;
 use skep_model::protocol::tunnel::ControlFrame;
 
@@ -256,4 +256,26 @@ fn stream_does_not_wait_for_a_stalled_connection_attempt() {
         proxy.connect();
         assert_eq!(proxy.tunnels.peers[&NODES[1]].connecting, attempts);
     }
+}
+
+#[test]
+fn a_limit_is_reported_for_a_stream_that_was_queued_below_it() {
+    let exec_root = std::env::temp_dir().join(format!("skep-limit-{}", std::process::id()));
+    std::fs::create_dir_all(&exec_root).unwrap();
+    let (mut proxy, _silent) = Proxy::with_remote_service(&NODES[1..]);
+    proxy.cx.limit_warning.set_exec_root(Some(&exec_root));
+    let is_reported = || exec_root.join("connection-limit").exists();
+    proxy.connect();
+    assert!(!is_reported());
+
+    // Other streams of the same client take the remaining tunnels.
+    let (client, peer) = (Some(SERVICE_ADDRESS.into()), proxy.tunnels.peers.get_mut(&NODES[1]));
+    let peer = peer.unwrap();
+    peer.queue[0].client = client;
+    peer.busy = 21_000;
+    (0..peer.busy).for_each(|_| peer.shares.add(client));
+    let _server = proxy.add_idle_tunnel();
+    proxy.tunnels.assign_tunnels(&proxy.cx, NODES[1]);
+    assert!(is_reported());
+    std::fs::remove_dir_all(&exec_root).unwrap();
 }
