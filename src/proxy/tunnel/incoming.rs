@@ -92,9 +92,11 @@ impl Tunnels {
             }
             StreamTarget::Network { network, address, port, .. } => {
                 let is_foreign = |client: SocketAddr| cx.routes.is_foreign(client.ip(), node);
-                if !self.network_members.contains(&(network, node))
-                    || open.client.is_some_and(is_foreign)
-                {
+                let members = &self.network_members;
+                let is_member =
+                    members.is_current((network, node)) && !open.client.is_some_and(is_foreign);
+                // A former member has no task whose address it may claim, so its claim is dropped.
+                if !is_member && !members.has_just_left((network, node), cx.now) {
                     return Err(RefusalReason::NotOnNetwork);
                 }
                 let backend = cx.routes.task_at(network, address, port).filter(|backend| {

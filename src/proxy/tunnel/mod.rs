@@ -14,6 +14,7 @@
 //! | [`paths`] | chooses between direct and relayed tunnels if a node is outbound-only |
 //! | [`relay`] | connections to and from outbound-only workers |
 //! | [`incoming`] | authorizes the streams that other nodes request |
+//! | [`members`] | which nodes may open streams into which network |
 //! | [`handshake`] | accepts connections and authenticates peers |
 //! | [`frames`] | the state machine of one tunnel |
 //! | [`connection`] | the buffering of one tunnel |
@@ -32,6 +33,7 @@ mod frames;
 mod handshake;
 mod health;
 mod incoming;
+mod members;
 mod paths;
 mod pool;
 mod records;
@@ -46,7 +48,7 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_base::id::{NetworkId, NodeId};
+use skep_base::id::NodeId;
 use skep_model::protocol::control::{Identity, PEERS_MAX, PeerStats};
 use skep_model::protocol::route::{OverlayRoute, RouteTable};
 use skep_model::protocol::tunnel::PORT;
@@ -56,6 +58,7 @@ use self::credentials::TunnelCredentials;
 use self::fairness::ClientShares;
 use self::handshake::Handshakes;
 use self::health::Health;
+use self::members::NetworkMembers;
 use self::paths::Paths;
 use self::pool::QueuedRequest;
 use self::relay::Relay;
@@ -82,8 +85,7 @@ pub(super) struct Tunnels {
     streams: Slab<Stream>,
     buffers: Buffers,
     peers: BTreeMap<NodeId, Peer>,
-    /// Which nodes have a task on which network.
-    network_members: BTreeSet<(NetworkId, NodeId)>,
+    network_members: NetworkMembers,
     handshakes: Handshakes,
     relay: Relay,
     /// The idle timeouts of the tunnels without a stream.
@@ -171,7 +173,7 @@ impl Tunnels {
 
     /// Opens or closes the listener and the tunnels after the routes or credentials have changed.
     pub(super) fn reconcile(&mut self, cx: &Context) {
-        self.update_peers(cx.routes.table());
+        self.update_peers(cx.routes.table(), cx.now);
         self.reconcile_relay(cx);
         let has_peers = self.peers.values().any(|peer| peer.address.is_some());
         if !has_peers || self.credentials.is_none() || cx.draining {
@@ -186,11 +188,11 @@ impl Tunnels {
         }
     }
 
-    fn update_peers(&mut self, table: &RouteTable) {
+    fn update_peers(&mut self, table: &RouteTable, now: u64) {
         for peer in self.peers.values_mut() {
             (peer.address, peer.has_tasks) = (None, false);
         }
-        self.network_members.clear();
+        let mut members = BTreeSet::new();
         let port_backends = table.listeners().flat_map(|listener| &listener.backends);
         let mut with_tasks: BTreeSet<NodeId> =
             port_backends.filter_map(|backend| backend.node).collect();
@@ -201,7 +203,7 @@ impl Tunnels {
                 }
                 OverlayRoute::Task { network, node: Some(node), .. } => {
                     with_tasks.insert(*node);
-                    self.network_members.insert((*network, *node));
+                    members.insert((*network, *node));
                 }
                 OverlayRoute::Service { backends, .. } => {
                     with_tasks.extend(backends.iter().filter_map(|backend| backend.node));
@@ -212,6 +214,7 @@ impl Tunnels {
                 | OverlayRoute::FloatingIp(_) => {}
             }
         }
+        self.network_members.update(members, now);
         for node in with_tasks {
             if let Some(peer) = self.peers.get_mut(&node) {
                 peer.has_tasks = peer.address.is_some();

@@ -231,6 +231,33 @@ fn a_node_that_shuts_down_finishes_what_it_forwards_and_closes_the_rest() {
 }
 
 #[test]
+fn a_task_on_a_node_that_shuts_down_still_reaches_its_database() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    cluster.nodes.iter().for_each(|node| node.load_busybox(IMAGE));
+    manager.ok(&["network", "create", "back"]);
+    let app = "trap exit TERM; busybox nc -ll -p 80 -e sh -c \
+        'read delay; sleep $delay; busybox nc db 80 </dev/null' & wait";
+    for (name, role, script, options) in [
+        ("db", "manager", "busybox nc -ll -p 80 -e echo done", &[][..]),
+        ("app", "worker", app, &["--publish", "8080:80"]),
+    ] {
+        let constraint = format!("node.role=={role}");
+        let create = ["service", "create", "--detach", "--name", name, "--network", "back"];
+        let rest = ["--constraint", &constraint, IMAGE, "sh", "-c", script];
+        manager.ok(&[&create[..], options, &rest].concat());
+    }
+    manager.wait("the application answers", || request(manager, "0").ok());
+
+    let mut client = connect(manager, "127.0.0.1:8080").unwrap();
+    send(&mut client, "0.8").unwrap();
+    // The proxies have connected the first client once the second has its response.
+    request(manager, "0").unwrap();
+    worker.ok(&["system", "shutdown"]);
+    receive(&mut client).unwrap();
+}
+
+#[test]
 fn a_port_refuses_clients_while_no_task_can_answer() {
     const PORT: &str = "127.0.0.1:8080";
     let cluster = Cluster::swarm(&["worker"]);
