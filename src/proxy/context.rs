@@ -13,6 +13,9 @@ use crate::routing::{Routes, Target};
 /// How long accepting pauses when the kernel is short of descriptors or memory.
 const PAUSE_US: u64 = 100_000;
 
+/// A proxy that stays full for this long closes its ports, so that a load balancer avoids it.
+const OVERLOADED_AFTER_US: u64 = 2_500_000;
+
 /// Capacity limits. At the flow limit accepting pauses and clients wait in the listen backlog. At
 /// the UDP session limit the least recently used session is evicted.
 #[derive(Clone, Copy, Debug)]
@@ -100,8 +103,10 @@ pub(super) struct Admission {
 enum Pause {
     #[default]
     No,
-    /// Until the flow count drops below the limit.
-    Full,
+    /// Until the flow count drops below the limit. It began at this time.
+    Full(u64),
+    /// The same, once that has lasted for [`OVERLOADED_AFTER_US`].
+    Overloaded,
     /// Until this time.
     Until(u64),
 }
@@ -119,6 +124,10 @@ impl Admission {
         self.flows >= self.flows_max
     }
 
+    pub(super) const fn is_overloaded(&self) -> bool {
+        matches!(self.pause, Pause::Overloaded)
+    }
+
     pub(super) const fn add_flow(&mut self) {
         self.flows += 1;
     }
@@ -127,7 +136,7 @@ impl Admission {
     /// client.
     pub(super) fn remove_flow(&mut self) {
         self.flows -= 1;
-        if self.pause == Pause::Full
+        if matches!(self.pause, Pause::Full(_) | Pause::Overloaded)
             && self.flows <= self.flows_max - self.flows_max / 64
             && !self.is_full()
         {
@@ -136,9 +145,9 @@ impl Admission {
     }
 
     /// Pauses accepting and returns true if the flow limit is reached.
-    pub(super) fn pause_if_full(&mut self) -> bool {
-        if self.is_full() {
-            self.set(Pause::Full);
+    pub(super) fn pause_if_full(&mut self, now: u64) -> bool {
+        if self.is_full() && !matches!(self.pause, Pause::Full(_) | Pause::Overloaded) {
+            self.set(Pause::Full(now));
         }
         self.is_full()
     }
@@ -171,7 +180,11 @@ impl Admission {
     /// The epoll flags for the tunnel listener. A full proxy still accepts other nodes, to report
     /// that it is full.
     pub(super) fn tunnel_interest(&self) -> EpollFlags {
-        if self.next_deadline().is_none() { EpollFlags::EPOLLIN } else { EpollFlags::empty() }
+        if matches!(self.pause, Pause::Until(_)) {
+            EpollFlags::empty()
+        } else {
+            EpollFlags::EPOLLIN
+        }
     }
 
     /// Whether the epoll flags have changed since the last call.
@@ -182,13 +195,18 @@ impl Admission {
     pub(super) const fn next_deadline(&self) -> Option<u64> {
         match self.pause {
             Pause::Until(deadline) => Some(deadline),
-            Pause::No | Pause::Full => None,
+            Pause::Full(since) => Some(since + OVERLOADED_AFTER_US),
+            Pause::No | Pause::Overloaded => None,
         }
     }
 
     pub(super) fn on_timers(&mut self, now: u64) {
         if self.next_deadline().is_some_and(|deadline| deadline <= now) {
-            self.set(Pause::No);
+            self.set(if matches!(self.pause, Pause::Full(_)) {
+                Pause::Overloaded
+            } else {
+                Pause::No
+            });
         }
     }
 

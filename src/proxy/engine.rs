@@ -128,6 +128,7 @@ impl Engine {
                     .routes
                     .ports
                     .set_interest(&self.cx.poller, self.cx.admission.client_interest());
+                self.update_listening();
             }
             let timeout = self.timeout();
             let count = match self.cx.poller.wait(&mut events, timeout) {
@@ -161,7 +162,7 @@ impl Engine {
     fn update_listening(&mut self) {
         let Self { cx, control, .. } = self;
         if !control.has_successor() {
-            cx.routes.ports.update_listening(&cx.poller, cx.admission.client_interest());
+            cx.routes.ports.update_listening(&cx.poller, &cx.admission);
         }
     }
 

@@ -61,7 +61,7 @@ fn describe(limit: Limit, flows_max: usize) -> String {
     };
     match limit {
         Limit::Node => format!(
-            "this node's proxy carries {flows_max} connections, and new ones wait; spread the \
+            "this node's proxy carries {flows_max} connections, and accepts no more; spread the \
              clients over more nodes{raise}"
         ),
         Limit::Task { address, count } => format!(

@@ -180,7 +180,7 @@ fn accept_connections(
     mut handle: impl FnMut(&mut Context, SocketAddrV4, SocketAddrV4, Traffic<'_>),
 ) {
     for _ in 0..BATCH_MAX {
-        if cx.admission.pause_if_full() {
+        if cx.admission.pause_if_full(cx.now) {
             return;
         }
         let client = match socket::accept(listener.as_fd()) {

@@ -23,6 +23,18 @@ pub fn write_warning(exec_root: &Path, text: &str) -> io::Result<()> {
     fs::write(exec_root.join(WARNING_FILE), text)
 }
 
+/// Ends the proxy's warning, as a restart of the daemon is expected to. The proxy writes it again if
+/// the limit is reached again.
+pub fn clear_warning(exec_root: &Path) {
+    if exec_root.join(WARNING_FILE).exists() {
+        log_err!(
+            warn,
+            write_warning(exec_root, ""),
+            "cannot end the warning of a connection limit"
+        );
+    }
+}
+
 /// The limits that have been reached recently.
 pub fn warnings(exec_root: &Path) -> impl Iterator<Item = Problem> + use<> {
     let read = |name: &str| {

@@ -14,6 +14,7 @@ use skep_model::protocol::route::{ListenKey, RouteTable, Source};
 use skep_model::service::{Protocol, PublishMode};
 
 use super::balancer::{Balancer, Picked};
+use crate::context::Admission;
 use crate::net::socket;
 use crate::poller::{Poller, Tag};
 use crate::slab::{Key, Slab};
@@ -282,10 +283,11 @@ impl Ports {
     }
 
     /// Makes each TCP port listen if a task can answer, and refuse clients otherwise.
-    pub(crate) fn update_listening(&mut self, poller: &Poller, interest: EpollFlags) {
+    pub(crate) fn update_listening(&mut self, poller: &Poller, admission: &Admission) {
         for key in self.by_address.values() {
             let Some(port) = self.ports.get_mut(*key) else { continue };
-            port.set_refusing(poller, interest, *key, !port.can_serve());
+            let is_refusing = admission.is_overloaded() || !port.can_serve();
+            port.set_refusing(poller, admission.client_interest(), *key, is_refusing);
         }
     }
 

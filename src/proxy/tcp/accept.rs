@@ -24,7 +24,7 @@ impl Tcp {
     pub(crate) fn on_port_event(&mut self, cx: &mut Context, tunnels: &mut Tunnels, key: Key) {
         let Some(batch) = cx.routes.ports.get(key).map(|port| port.accept_batch()) else { return };
         for count in 0..batch {
-            if cx.admission.pause_if_full() {
+            if cx.admission.pause_if_full(cx.now) {
                 return cx.report_limit(Limit::Node);
             }
             let Some(port) = cx.routes.ports.get_mut(key) else { return };

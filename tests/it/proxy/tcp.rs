@@ -393,6 +393,21 @@ fn at_its_limit_the_proxy_lets_clients_wait_and_serves_them_later() {
 }
 
 #[test]
+fn a_proxy_that_stays_at_its_limit_closes_its_ports_until_it_has_room() {
+    in_namespace(|| {
+        let mut proxy = ProxyFixture::with_arguments(&["--max-flows", "4"]);
+        let server = echo_task("127.0.0.1:0", "one");
+        proxy.set_routes(&[(tcp(80), &[server]), (tcp(81), &[server])]);
+        let mut open: Vec<TcpStream> = (0..4).map(|_| connect("127.0.0.1:80")).collect();
+        open.iter_mut().for_each(|stream| assert_eq!(read_name(stream, 3).unwrap(), "one"));
+        assert_eq!(name_at("127.0.0.1:80").unwrap_err().kind(), ErrorKind::ConnectionReset);
+        assert_eq!(name_at("127.0.0.1:81").unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        open.pop();
+        eventually("the ports reopen", || name_at("127.0.0.1:81").is_ok());
+    });
+}
+
+#[test]
 fn proxy_recovers_from_descriptor_exhaustion() {
     in_namespace(|| {
         let mut proxy = ProxyFixture::new();

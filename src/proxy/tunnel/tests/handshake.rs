@@ -101,7 +101,7 @@ fn descriptor_shortage_pauses_the_tunnel_listener() {
         cx.poller.wait(&mut [EpollEvent::empty()], EpollTimeout::ZERO) == Ok(1)
     };
     assert!(is_accepting(&mut cx));
-    while !cx.admission.pause_if_full() {
+    while !cx.admission.pause_if_full(cx.now) {
         cx.admission.add_flow();
     }
     assert!(is_accepting(&mut cx), "a full proxy must accept, to report that it is full");
