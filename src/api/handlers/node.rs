@@ -129,12 +129,15 @@ fn data_remedy(
     name: &DataName,
 ) -> Problem {
     let (host, data) = (&node.description.hostname, name.argument());
-    if view.standbys.iter().any(|standby| standby.can_replace(name)) {
-        return Problem::default()
-            .mention("It continues on its standby after", format!("skep volume promote {data}"));
-    }
     let is_down =
         view.nodes.iter().any(|(it, state)| (it.id, *state) == (node.id, NodeState::Down));
+    if let Some(standby) = view.standbys.iter().find(|standby| standby.can_replace(name)) {
+        let words = match is_down && standby.settings.failover_after.is_some() {
+            true => "It continues on its standby after the automatic failover, or after",
+            false => "It continues on its standby after",
+        };
+        return Problem::default().mention(words, format!("skep volume promote {data}"));
+    }
     let when = if is_down { format!("once {host} is back, and after") } else { "after".to_owned() };
     let resume = Problem::default().mention(
         format!("It resumes {when}"),

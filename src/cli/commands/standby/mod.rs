@@ -357,6 +357,11 @@ fn find(client: &Client, name: &DataName, node: Option<&str>) -> Result<Standby,
     // A removed node can be named only by its ID.
     let known = node.filter(|node| found.iter().any(|it| it.node_id == *node));
     if let Some(id) = known.map_or_else(|| node_id(client, node), |id| Ok(Some(id.to_owned())))? {
+        if let Some(it) = found.iter().find(|it| it.holder_id == id && it.node_id != id) {
+            let (data, host) = (name.describe(), &it.holder_name);
+            let cause = format!("{data} is already on {host}, and its standby is on {choices}");
+            return Err(plain(Problem::new(cause).about(name)));
+        }
         found.retain(|it| it.node_id == id);
     }
     // Groups that have merged may have several standbys on one node.

@@ -3,17 +3,20 @@
 use std::time::Duration;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
+use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::node::NodeState;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
 
 use super::POLL_INTERVAL;
-use crate::client::Client;
 use crate::client::nodes::{NodeClient, request_all};
 use crate::client::query::Filters;
+use crate::client::{Client, standbys};
 use crate::deploy::cluster;
 use crate::error::CliError;
 use crate::poll::Poller;
@@ -24,6 +27,9 @@ const RESTART_DELAY_NANOS: i64 = 5_000_000_000;
 
 /// How long a node may take to connect and report. The managers' view then counts as it is.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A deploy does not wait for a standby whose `--failover-after` is longer.
+const FAILOVER_DELAY_NANOS_MAX: u64 = 180_000_000_000;
 
 /// Why a replica of a service does not run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,6 +47,8 @@ pub(crate) struct Snapshot {
     pub tasks: Vec<ObservedTask>,
     /// The tasks of earlier specs that should still run.
     pub outdated: Vec<Task>,
+    /// The standbys that are about to take over from a node that is down.
+    pub failovers: Vec<Standby>,
 }
 
 impl Snapshot {
@@ -48,11 +56,12 @@ impl Snapshot {
         let filters = Filters::default().with("label", &cluster::label_filter(stack));
         let outdated =
             filters.clone().with("_up-to-date", "false").with("desired-state", "running");
-        let mut snapshot = Self {
-            services: cluster::list(client, "/services", stack)?,
-            outdated: client.get(&outdated.append_to("/tasks")?)?,
-            tasks: tasks::fetch(client, &filters.with("_up-to-date", "true"))?,
-        };
+        let services = cluster::list(client, "/services", stack)?;
+        let outdated = client.get(&outdated.append_to("/tasks")?)?;
+        let tasks = client.get(&filters.with("_up-to-date", "true").append_to("/tasks")?)?;
+        let nodes: Vec<Node> = client.get("/nodes")?;
+        let (tasks, failovers) = (tasks::observe(tasks, &nodes), pending_failovers(client, &nodes));
+        let mut snapshot = Self { services, tasks, outdated, failovers };
         // A global service needs no task on a node that is down.
         for service in snapshot.services.iter().filter(|it| it.spec.mode.global.is_some()) {
             snapshot.tasks.retain(|it| it.service_id != service.id || !it.is_node_down);
@@ -131,6 +140,14 @@ impl Snapshot {
         self.slots(service).values().filter_map(outage).max()
     }
 
+    /// The standby that is about to take over the service's data.
+    pub(crate) fn failover_of(&self, service: &Service) -> Option<&Standby> {
+        let mounts = || service.spec.task_template.container_spec.iter().flat_map(|it| &it.mounts);
+        self.failovers
+            .iter()
+            .find(|it| mounts().any(|mount| it.covers(&DataName::from(mount.source.as_str()))))
+    }
+
     pub(crate) fn has_outdated(&self, service: &Service) -> bool {
         self.outdated.iter().any(|task| task.service_id == service.id)
     }
@@ -159,6 +176,24 @@ impl Snapshot {
         slots.values_mut().for_each(|tasks| tasks.sort_by_key(|task| !task.has_ended()));
         slots
     }
+}
+
+fn pending_failovers(client: &Client, nodes: &[Node]) -> Vec<Standby> {
+    let down = nodes.iter().filter(|node| node.status.state == NodeState::Down);
+    let down = BTreeSet::from_iter(down.map(|node| &node.id));
+    if down.is_empty() {
+        return Vec::new();
+    }
+    // Without the list, a deploy only fails sooner.
+    let mut found = standbys::fetch(client).unwrap_or_default();
+    found.retain(|it| {
+        it.settings.failover_after.is_some_and(|delay| delay <= FAILOVER_DELAY_NANOS_MAX)
+            && it.failover_obstacle.is_empty()
+            && matches!(it.state, StandbyState::Current | StandbyState::Promoting)
+            && down.contains(&it.holder_id)
+            && !down.contains(&it.node_id)
+    });
+    found
 }
 
 pub(crate) fn is_periodic(service: &Service) -> bool {

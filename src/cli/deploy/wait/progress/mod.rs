@@ -21,6 +21,9 @@ const ATTEMPTS_MAX: usize = 3;
 /// How long a task may wait with an error, such as "no suitable node", before it fails its service.
 const PENDING_TIMEOUT_MILLIS: u64 = 15_000;
 
+/// How long a deploy waits for an automatic failover.
+const FAILOVER_TIMEOUT_MILLIS: u64 = 300_000;
+
 /// How long a failed task may be without a successor before it fails its service.
 const REPLACEMENT_TIMEOUT_MILLIS: u64 = 1_000;
 
@@ -51,6 +54,8 @@ pub(crate) struct Progress {
     attempts: BTreeMap<(u64, String), BTreeSet<String>>,
     /// When each task, slot or service without tasks was first seen in a state that must not last.
     stuck_since: BTreeMap<String, u64>,
+    /// When a failover of the service's data was first seen pending.
+    failover_since: Option<u64>,
     /// When all slots were first seen ready, with the tasks that they have now.
     ready_since: Option<(u64, Vec<String>)>,
     started: bool,
@@ -206,6 +211,7 @@ impl Progress {
         if let Some(tasks) = waiting.filter(|_| !self.ready && !is_started) {
             self.describe_waiting_slot(tasks, service);
         }
+        self.await_failover(now, service, snapshot);
         if self.failure.is_none() {
             self.failure = self.update_failure(service).or_else(|| {
                 slots.iter().find_map(|(slot, tasks)| self.slot_failure(now, *slot, tasks, service))
@@ -223,6 +229,19 @@ impl Progress {
         self.ready_since = is_up.then(|| unchanged.unwrap_or((now, ids)));
         self.has_crashed |= self.attempts.values().any(|tasks| tasks.len() > 1);
         self.update_convergence(now, service);
+    }
+
+    /// Restarts the timeouts while the service's data fails over, because that needs no command.
+    fn await_failover(&mut self, now: u64, service: &Service, snapshot: &Snapshot) {
+        if let Some(standby) = snapshot.failover_of(service)
+            && now - *self.failover_since.get_or_insert(now) < FAILOVER_TIMEOUT_MILLIS
+        {
+            self.stuck_since.clear();
+            self.attempts.clear();
+            let (from, to) = (&standby.holder_name, &standby.node_name);
+            let problem = Problem::new(format!("waiting for the failover from {from} to {to}"));
+            (self.summary, self.obstacle) = (problem.to_string(), Some(problem));
+        }
     }
 
     fn describe_waiting_slot(&mut self, tasks: &[&ObservedTask], service: &Service) {

@@ -1,6 +1,7 @@
 //! When a service counts as converged or failed.
 
 use skep_model::engine::service::{ReplicatedService, UpdateStatus};
+use skep_model::engine::standby::Standby;
 use skep_model::engine::task::RestartPolicy;
 use skep_model::engine::task::Task;
 use skep_model::node::NodeState;
@@ -128,5 +129,27 @@ fn an_update_without_new_tasks_fails_with_the_error_of_an_old_one() {
             progress.step(now, &Service::default(), &snapshot);
         }
         assert_eq!(progress.failure.map(|problem| problem.to_string()).as_deref(), failure);
+    }
+}
+
+#[test]
+fn a_blocked_task_waits_for_the_failover_of_its_own_data() {
+    let mut service = Service::default();
+    service.spec.mode.replicated = Some(ReplicatedService { replicas: Some(1) });
+    let container = service.spec.task_template.container_spec.insert(Default::default());
+    container.mounts.push(Default::default());
+    container.mounts[0].source = "data".to_owned();
+    let mut task = Task { slot: 1, ..Task::default() };
+    (task.status.state, task.status.err) = (TaskState::Pending, "its node is down".into());
+    for (volume, fails_at_second) in [("other", 15), ("data", 314)] {
+        let failovers = vec![Standby { data: vec![volume.into()], ..Standby::default() }];
+        let tasks = vec![ObservedTask::new(task.clone(), None)];
+        let snapshot = Snapshot { tasks, failovers, ..Snapshot::default() };
+        let mut progress = Progress::new(Goal::Started, true, None, &snapshot);
+        let failed = (0..400).find(|second| {
+            progress.step(second * 1_000, &service, &snapshot);
+            progress.failure.is_some()
+        });
+        assert_eq!(failed, Some(fails_at_second), "{volume}");
     }
 }
