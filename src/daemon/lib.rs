@@ -139,12 +139,19 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     lifecycle::signals::watch(sender.clone()).or_fatal("cannot wait for signals")?;
     let shared = Arc::new(Shared::new(Arc::clone(&host), sender));
     image_gc::install(&host, &shared);
+    skep_host::net::connection_limits::clear_warning(&options.exec_root);
     let socket = &host.socket;
     let mut identity = Identity::read(&options.data_root)
         .map_err(|err| Remedy::ResetNode.wrap(&host.data, "cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
         host.remove_leftovers(identity.is_some())?;
         identity = None;
+    }
+    if let Some(identity) = &mut identity
+        && let Some(address) = identity.new_listen_address()
+    {
+        identity.listen = address.to_string();
+        host.state_writer.queue_identity(identity.clone());
     }
     let mut api = None;
     let mut start = || -> Result<(), Fatal> {

@@ -58,6 +58,18 @@ pub struct DataplaneConfig {
     pub timeout: Duration,
 }
 
+impl DataplaneConfig {
+    /// Binds the tunnel port to `ip`. A running proxy with another address then counts as another
+    /// build, so that a new one replaces it.
+    #[must_use]
+    pub fn with_tunnel_ip(self, ip: Option<IpAddr>) -> Self {
+        // An IPv6 address would not fit into the name of a build.
+        let checksum = ip.map(|ip| crc32fast::hash(ip.to_string().as_bytes()));
+        let suffix = checksum.map(|it| format!("@{it:08x}")).unwrap_or_default();
+        Self { tunnel_ip: ip, build: self.build + &suffix, ..self }
+    }
+}
+
 /// Error from starting or controlling the proxy.
 #[derive(Debug, thiserror::Error)]
 pub enum DataplaneError {

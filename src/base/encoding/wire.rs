@@ -88,6 +88,8 @@ impl Kind {
     pub const GOSSIP_KEYS: Self = Self(77);
     /// The subnets that the host has been on.
     pub const HOST_SUBNETS: Self = Self(78);
+    /// The interface that `--listen-addr` has named.
+    pub const LISTEN_INTERFACE: Self = Self(79);
     /// The mapping from names to images.
     pub const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skep_host::dataplane::{Dataplane, DataplaneConfig};
 use skep_host::install::prerequisites;
 use skep_host::net::Net;
-use skep_host::net::connection_limits;
+use skep_host::net::{address, connection_limits};
 use skep_host::pki::Credentials;
 use skep_host::{floating_ip, usage};
 use skep_logic::image_gc;
@@ -31,6 +31,7 @@ use crate::handle::Handle;
 use crate::node_info::HostInfo;
 use crate::requests::Request;
 use crate::status::NodeStatus;
+use crate::storage::identity::Identity;
 
 /// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
 const METRICS_TIMEOUT_SECS: u64 = 2;
@@ -80,6 +81,23 @@ pub trait LocalNode {
 }
 
 impl Handle {
+    /// Why no other node can connect, if this host has lost the address of its cluster ports.
+    fn missing_listen_address(&self) -> Option<Problem> {
+        let identity = Identity::read(self.shared.host.data.path()).ok()??;
+        let ip = identity.listen_ip().filter(|ip| !address::can_bind(*ip))?;
+        let problem = Problem::new(format!(
+            "the cluster's ports listen on {ip}, but this host does not have that address"
+        ));
+        Some(match identity.new_listen_address() {
+            Some(new) => {
+                problem.mention(format!("to listen on {}, run", new.ip()), "systemctl restart skep")
+            }
+            None => problem
+                .mention("bring its interface up, or run", "skep leave --force")
+                .advise(" and join again"),
+        })
+    }
+
     /// Describes the containers that stay paused, and the pulls that hang.
     fn stalls(&self) -> Vec<Problem> {
         let paused = self.runtime().paused_for(Duration::from_secs(PAUSE_MINUTES_MAX * 60));
@@ -156,6 +174,7 @@ impl LocalNode for Handle {
             self.shared.host.net.owners_without_tunnel().into_iter().map(kill_switch_warning);
         let stalled = self.stalls().into_iter().map(|text| Warning::new(KIND_STALLED, text));
         let limits = connection_limits::warnings(&self.shared.host.proxy_config.exec_root);
+        let limits = limits.chain(self.missing_listen_address());
         network
             .chain(limits.map(|problem| Warning::new(KIND_OTHER, problem)))
             .chain(ports)

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use async_channel::Receiver;
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Span};
+use skep_host::install::notify;
 use skep_host::net::address;
 use skep_host::pki::Authority;
 use skep_logic::manager::{self, Manager};
@@ -310,6 +311,14 @@ impl EventLoop {
         let interfaces = worker::io::Input::Interfaces(address::interface_addresses());
         self.feedback.push_back(Input::Worker(queue::Input::Worker(interfaces)));
         self.refresh_address();
+        // The RPC listener, gossip and the proxy all bind their addresses at the start.
+        if let Some(address) = self.identity.new_listen_address()
+            && notify::is_supervised()
+        {
+            let reason =
+                format!("restarting to listen on {address}, because the old address is gone");
+            self.exit.get_or_insert(Exit::Fatal(reason));
+        }
     }
 
     fn refresh_address(&mut self) {

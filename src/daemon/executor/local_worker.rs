@@ -7,7 +7,6 @@ use std::sync::Arc;
 use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
-use skep_host::dataplane::DataplaneConfig;
 use skep_host::net::address;
 use skep_logic::worker::Worker;
 use skep_logic::worker::io::{Config, Input, Output, RecoveredContainer};
@@ -102,8 +101,7 @@ impl LocalWorker {
         let mut queue = WorkerQueue::new(Worker::new(config, now), !unrecorded.is_empty());
         queue.push(Input::Interfaces(address::interface_addresses()));
         queue.push(Input::Tick);
-        let proxy_config =
-            DataplaneConfig { tunnel_ip: identity.listen_ip(), ..host.proxy_config.clone() };
+        let proxy_config = host.proxy_config.clone().with_tunnel_ip(identity.listen_ip());
         let proxy = ProxyClient::start(proxy_config, Arc::clone(&host.net), events.clone())
             .or_fatal("cannot start the proxy thread")?;
         *host.rebind.lock() = Some(proxy.rebinder());

@@ -122,7 +122,8 @@ impl Host {
             return Err(RequestError::JoinRefused(reason));
         }
         let verified = issued.credentials.verified().identity;
-        let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen);
+        let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen)
+            .with_listen_option(&request.listen);
         if let Err(failure) = self.persist_join(&node_identity, &issued) {
             let result = node_files::remove(&self.data);
             log_err_chain!(warn, result, "cannot remove node credentials after a failed join");

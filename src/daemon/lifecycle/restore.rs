@@ -31,12 +31,13 @@ pub(super) fn restore(
     request: RestoreRequest,
 ) -> Result<(Identity, Vault), RequestError> {
     let RestoreRequest { mut store, advertise, listen, mut survivor } = request;
-    let addresses = identity::addresses(&InitRequest { advertise, listen, ..Default::default() });
-    let (advertise, listen) = addresses.map_err(RequestError::Address)?;
+    let options = InitRequest { advertise, listen, ..Default::default() };
+    let (advertise, listen) = identity::addresses(&options).map_err(RequestError::Address)?;
     survivor.address.clone_from(&advertise);
     let credentials = prepare(&mut store, &survivor)?;
     let cluster = credentials.verified().identity.cluster;
-    let identity = Identity::new(survivor.id, cluster, advertise, listen);
+    let identity =
+        Identity::new(survivor.id, cluster, advertise, listen).with_listen_option(&options.listen);
 
     host.remove_previous_swarm()?;
     host.persist_identity(&Identity { leaving: true, ..identity.clone() })?;

@@ -75,7 +75,8 @@ impl Host {
         };
         let node = NodeId::new(random("a node")?);
         let cluster = ClusterId::new(random("a cluster")?);
-        let new_identity = Identity::new(node, cluster, advertise, listen);
+        let new_identity =
+            Identity::new(node, cluster, advertise, listen).with_listen_option(&request.listen);
         // Credentials left by an interrupted join belong to another cluster.
         node_files::remove(&self.data).map_err(|err| {
             RequestError::Host(error_chain::with_context("cannot remove an old certificate", &err))

@@ -15,6 +15,9 @@ use crate::requests::InitRequest;
 /// Format version of [`Identity`].
 const IDENTITY_VERSION: u16 = 2;
 
+/// Format version of [`Identity::listen_interface`].
+const INTERFACE_VERSION: u16 = 1;
+
 /// A node's identity, stored in `node/identity`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
@@ -29,12 +32,29 @@ pub(crate) struct Identity {
     /// The advertise address did not belong to this host when it was configured. A router forwards
     /// it, so it stays valid when the host's own address changes.
     pub(crate) external_address: bool,
+    /// The interface whose address `listen` follows. It has its own file, which older releases ignore.
+    #[serde(skip)]
+    pub(crate) listen_interface: Option<String>,
 }
 
 impl Identity {
     pub(crate) fn new(node: NodeId, cluster: ClusterId, advertise: String, listen: String) -> Self {
         let external_address = is_external_address(&advertise);
-        Self { node, cluster, advertise, listen, leaving: false, external_address }
+        let (leaving, listen_interface) = (false, None);
+        Self { node, cluster, advertise, listen, leaving, external_address, listen_interface }
+    }
+
+    /// Remembers the interface, if the user's `--listen-addr` names one.
+    pub(crate) fn with_listen_option(self, option: &str) -> Self {
+        Self { listen_interface: address::named_interface(option).map(str::to_owned), ..self }
+    }
+
+    /// The address to listen on instead, if the listen interface has a new one.
+    pub(crate) fn new_listen_address(&self) -> Option<SocketAddr> {
+        let current: SocketAddr = self.listen.parse().ok()?;
+        let addresses = address::interface_addresses().remove(self.listen_interface.as_ref()?)?;
+        let ip = addresses.iter().find(|ip| ip.is_ipv4() == current.is_ipv4())?;
+        (!addresses.contains(&current.ip())).then_some(SocketAddr::new(*ip, current.port()))
     }
 
     /// The address of the cluster ports. `None` if they are open on all addresses.
@@ -46,13 +66,26 @@ impl Identity {
         data_root.join("node/identity")
     }
 
+    pub(crate) fn interface_path(data_root: &Path) -> PathBuf {
+        data_root.join("node/listen-interface")
+    }
+
     /// Reads the identity. Returns `None` if the node is not in a swarm.
     pub(crate) fn read(data_root: &Path) -> Result<Option<Self>, state_file::StateFileError> {
-        state_file::read(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION)
+        let identity = state_file::read(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION)?;
+        let Some(identity) = identity else { return Ok(None) };
+        let interface = Self::interface_path(data_root);
+        let listen_interface =
+            state_file::read(&interface, Kind::LISTEN_INTERFACE, INTERFACE_VERSION)?;
+        Ok(Some(Self { listen_interface, ..identity }))
     }
 
     /// Persists the identity.
     pub(crate) fn write(&self, data_root: &Path) -> Result<(), state_file::StateFileError> {
+        if let Some(name) = &self.listen_interface {
+            let path = Self::interface_path(data_root);
+            state_file::write(&path, Kind::LISTEN_INTERFACE, INTERFACE_VERSION, name)?;
+        }
         state_file::write(&Self::path(data_root), Kind::NODE, IDENTITY_VERSION, self)
     }
 }

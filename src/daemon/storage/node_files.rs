@@ -143,6 +143,7 @@ pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&gossip_path(data))?;
     remove_managers(data)?;
     state_file::remove(&subnets_path(data))?;
+    state_file::remove(&super::identity::Identity::interface_path(data.path()))?;
     state_file::remove(&virtual_ips_path(data))?;
     state_file::remove(&Credentials::path(data.path()))?;
     vault::remove(data)

@@ -36,14 +36,22 @@ pub fn stopping() {
 /// Sends a watchdog keep-alive every half timeout, to show that the polling thread is responsive.
 /// Never returns. If the watchdog is disabled, it never wakes the thread.
 pub async fn run_watchdog<T>() -> T {
-    let variable = |name| std::env::var(name).ok();
-    let configured =
-        watchdog_timeout(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref());
-    let Some(timeout) = configured else { return std::future::pending().await };
+    let Some(timeout) = configured_timeout() else { return std::future::pending().await };
     loop {
         smol::Timer::after(timeout / 2).await;
         notify("WATCHDOG=1\n");
     }
+}
+
+/// Whether a service manager watches this process, and so starts it again if it exits.
+#[must_use]
+pub fn is_supervised() -> bool {
+    configured_timeout().is_some()
+}
+
+fn configured_timeout() -> Option<Duration> {
+    let variable = |name| std::env::var(name).ok();
+    watchdog_timeout(variable("WATCHDOG_USEC").as_deref(), variable("WATCHDOG_PID").as_deref())
 }
 
 /// The watchdog timeout for this process (`sd_watchdog_enabled(3)`).

@@ -132,22 +132,27 @@ fn choose_unambiguous(candidates: &[(String, IpAddr)]) -> Result<Option<IpAddr>,
 /// Rejects a listen address that is not local. An advertise address need not be: it may belong to a
 /// router that forwards connections.
 fn check_local(listen: SocketAddr) -> Result<(), String> {
-    // Binding a UDP socket to port 0 tests the address without occupying the port.
-    match UdpSocket::bind((listen.ip(), 0)) {
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Err(format!(
-            "failed to listen on remote API address: listen tcp {listen}: bind: cannot assign \
-             requested address - --listen-addr must be an address of this machine"
-        )),
-        // A port conflict is detected at the real bind.
-        Ok(_) | Err(_) => Ok(()),
+    if can_bind(listen.ip()) {
+        return Ok(());
     }
+    Err(format!(
+        "failed to listen on remote API address: listen tcp {listen}: bind: cannot assign \
+         requested address - --listen-addr must be an address of this machine"
+    ))
+}
+
+/// Whether this host receives the traffic for `ip`. A port conflict is detected at the real bind.
+#[must_use]
+pub fn can_bind(ip: IpAddr) -> bool {
+    // Binding a UDP socket to port 0 tests the address without occupying a port.
+    !UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// Binds a socket, and listens if it is a stream socket. As in Docker, `0.0.0.0` includes IPv6, so
 /// IPv4 peers appear with mapped addresses ([`IpAddr::to_canonical`]).
 ///
 /// # Errors
-/// The address is in use or not local.
+/// The address is in use.
 pub(crate) fn bind_socket(address: SocketAddr, kind: SockType) -> io::Result<OwnedFd> {
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
@@ -166,6 +171,10 @@ fn bind_exact(address: SocketAddr, kind: SockType) -> nix::Result<OwnedFd> {
     let socket = socket(family, kind, SockFlag::SOCK_CLOEXEC, None)?;
     if v6 {
         setsockopt(&socket, sockopt::Ipv6V6Only, &false)?;
+    }
+    if !address.ip().is_unspecified() {
+        // The interface may come up after the daemon.
+        setsockopt(&socket, sockopt::IpFreebind, &true)?;
     }
     if kind == SockType::Stream {
         setsockopt(&socket, sockopt::ReuseAddr, &true)?;
@@ -194,9 +203,14 @@ pub fn check_free(listen: &str) -> Result<(), String> {
 /// Returns the interface named in `interface[:port]` if it exists but has no address yet.
 #[must_use]
 pub fn interface_without_address(text: &str) -> Option<&str> {
+    named_interface(text).filter(|_| parse(text, PORT_DEFAULT).is_none())
+}
+
+/// Returns the interface named in `interface[:port]` if it exists.
+#[must_use]
+pub fn named_interface(text: &str) -> Option<&str> {
     let name = text.rsplit_once(':').map_or(text, |(name, _)| name);
-    let exists = !name.is_empty() && nix::net::if_::if_nametoindex(name).is_ok();
-    (exists && parse(text, PORT_DEFAULT).is_none()).then_some(name)
+    (!name.is_empty() && nix::net::if_::if_nametoindex(name).is_ok()).then_some(name)
 }
 
 /// `address[:port]` or `interface[:port]`.

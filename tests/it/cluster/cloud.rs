@@ -314,3 +314,40 @@ fn the_listen_address_covers_every_cluster_port() {
         assert!(is_refused(worker, &format!("10.9.0.100:{port}")), "{port}");
     }
 }
+
+#[test]
+fn the_cluster_ports_follow_the_address_of_the_listen_interface() {
+    let mut cluster = Cluster::new(2);
+    let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };
+    manager.ok(&["init"]);
+    let token = manager.ok(&["join-token", "-q", "worker"]);
+    worker.ok(&["join", "--listen-addr", "eth0", "--token", &token, &address(0)]);
+    create_server(&cluster, &["--constraint", "node.role==worker"]);
+    let [manager, worker] = &mut cluster.nodes[..] else { panic!("two nodes") };
+    let expect_ports = |ip: &str| {
+        for port in [2377, 7947] {
+            manager.wait("the port opens", || connect(manager, &format!("{ip}:{port}")).ok());
+        }
+        manager.wait("the task answers", || request(manager, "0").ok());
+    };
+
+    // The daemon starts before the interface has its address, which then differs.
+    worker.stop_daemon();
+    run_ip(&worker.netns, "addr flush dev eth0");
+    worker.start_daemon();
+    assert!(worker.skep(&["info"]).err.contains("this host does not have that address"));
+    run_ip(&worker.netns, "addr add 10.9.0.101/24 dev eth0");
+    assert!(worker.skep(&["info"]).err.contains("to listen on 10.9.0.101, run"));
+    worker.stop_daemon();
+    // A service manager is watching.
+    worker.spawn_daemon(&[("WATCHDOG_USEC", "60000000")]);
+    worker.wait_ready();
+    expect_ports("10.9.0.101");
+
+    run_ip(&worker.netns, "addr flush dev eth0\naddr add 10.9.0.102/24 dev eth0");
+    worker.wait("the daemon exits", || worker.daemon_has_exited().then_some(()));
+    worker.kill_daemon();
+    worker.start_daemon();
+    expect_ports("10.9.0.102");
+    assert!(!worker.skep(&["info"]).err.contains("does not have that address"));
+}
