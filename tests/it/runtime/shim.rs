@@ -78,6 +78,10 @@ fn one_thread_and_the_same_memory_whatever_is_logged() {
 fn a_container_without_its_shim_is_killed_after_the_grace_period() {
     let mut fixture = RuntimeFixture::new();
     let pid = fixture.launch(task(1), &fixture.shell("sleep 1000")).unwrap();
+    // Until the exec, the process is runc's, which exits on the stop signal.
+    wait_until("the program runs", || {
+        !std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap().starts_with("runc")
+    });
     let killed = std::time::Instant::now();
     kill(Pid::from_raw(shim_pid(&fixture, task(1))), Signal::SIGKILL).unwrap();
     let exit = fixture.wait(task(1));
