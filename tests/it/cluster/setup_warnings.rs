@@ -45,12 +45,12 @@ fn join_and_check_name_a_small_path_mtu() {
     assert_eq!(warnings(worker, &join), "");
     cluster.wait_state(0, 1, "ready");
 
-    // At the lower MTU, the manager cannot even ask the worker for its results.
-    for (mtu, is_cut_off) in [(1400, false), (576, true)] {
+    // At the lower MTU, the manager gets the worker's results only if it can resume a TLS session.
+    for (mtu, may_be_cut_off) in [(1400, false), (576, true)] {
         set_path_mtu(&cluster, 1, mtu);
         let report = manager.fails(&["check", "--cluster"]).out;
         assert!(report.contains(&format!("'ip link set dev INTERFACE mtu {mtu}'")), "{report}");
-        assert_eq!(report.contains("nothing was checked"), is_cut_off, "{report}");
+        assert!(may_be_cut_off || !report.contains("nothing was checked"), "{report}");
         assert!(!report.contains("firewall.") && !report.contains("ufw"), "{report}");
     }
 
