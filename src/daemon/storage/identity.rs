@@ -76,7 +76,12 @@ impl Identity {
         let Some(identity) = identity else { return Ok(None) };
         let interface = Self::interface_path(data_root);
         let listen_interface =
-            state_file::read(&interface, Kind::LISTEN_INTERFACE, INTERFACE_VERSION)?;
+            state_file::read(&interface, Kind::LISTEN_INTERFACE, INTERFACE_VERSION).unwrap_or_else(
+                |err| {
+                    log_chain!(warn, err, "the cluster's ports no longer follow their interface");
+                    None
+                },
+            );
         Ok(Some(Self { listen_interface, ..identity }))
     }
 
