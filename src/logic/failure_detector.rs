@@ -7,13 +7,15 @@
 //! The kernel of an outbound-only worker cannot be probed, so it is assumed to respond. Such a
 //! worker survives a restart of its daemon or a new NAT mapping, but its loss takes longer to detect.
 //!
+//! A metered worker announces a longer interval between its pings, which extends its timeouts.
+//!
 //! If all nodes go quiet at once, the leader suspects its own link, and they count as late
 //! ([`super::failover`]). While that link has no carrier, none of them is Down.
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::dispatcher::HEARTBEAT_MIN;
+use skep_model::dispatcher::{HEARTBEAT_MIN, ping_timeout};
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::CloseReason;
 
@@ -57,6 +59,8 @@ pub(crate) struct Liveness {
     pub last_gossip: Time,
     /// The shutdown reason that the daemon announced.
     pub close_reason: CloseReason,
+    /// How much longer than [`SESSION_TIMEOUT`] the node may be silent. Only a metered worker has any.
+    pub extension: Span,
 }
 
 impl Liveness {
@@ -71,6 +75,7 @@ impl Liveness {
             last_probe_response: gossip.max(oldest),
             last_gossip: gossip,
             close_reason,
+            extension: Span::ZERO,
         }
     }
 
@@ -79,6 +84,11 @@ impl Liveness {
         self.last_message = self.last_message.max(at);
         self.last_probe_response = self.last_probe_response.max(at);
         self.close_reason = CloseReason::Silent;
+    }
+
+    /// The time from which the timeouts count.
+    fn silent_from(&self) -> Time {
+        self.last_message + self.extension
     }
 
     /// Time of the last sign of life from any source.
@@ -100,7 +110,7 @@ impl Liveness {
     /// Unknown: the containers may still run.
     #[must_use]
     pub(crate) fn node_state(&self, now: Time, has_session: bool) -> NodeState {
-        let idle = now.since(self.last_message);
+        let idle = now.since(self.silent_from());
         let host_timed_out = now.since(self.last_probe_response) > SESSION_TIMEOUT
             && now.since(self.last_gossip) > GOSSIP_TIMEOUT;
         if has_session && idle <= SESSION_TIMEOUT {
@@ -128,12 +138,13 @@ impl Liveness {
             return None;
         }
         let deadlines = [
-            has_session.then(|| self.last_message + PROBE_AFTER),
-            has_session.then(|| self.last_message + SESSION_TIMEOUT),
-            Some(
-                (self.last_probe_response + SESSION_TIMEOUT).max(self.last_gossip + GOSSIP_TIMEOUT),
-            ),
-            self.daemon_timeout().map(|timeout| self.last_message + timeout),
+            has_session.then(|| self.silent_from() + PROBE_AFTER),
+            has_session.then(|| self.silent_from() + SESSION_TIMEOUT),
+            // A metered worker's kernel is not probed.
+            (self.extension == Span::ZERO).then(|| {
+                (self.last_probe_response + SESSION_TIMEOUT).max(self.last_gossip + GOSSIP_TIMEOUT)
+            }),
+            self.daemon_timeout().map(|timeout| self.silent_from() + timeout),
         ];
         deadlines.into_iter().flatten().filter(|at| *at >= now).min().map(|at| at + Span(1))
     }
@@ -181,6 +192,14 @@ impl FailureDetector {
         }
     }
 
+    /// Records the interval at which a node pings from now on.
+    pub(crate) fn set_ping_interval(&mut self, node: NodeId, interval: Span) {
+        if let Some(tracked) = self.nodes.get_mut(&node) {
+            let timeout = ping_timeout(interval);
+            tracked.liveness.extension = Span(timeout.0.saturating_sub(SESSION_TIMEOUT.0));
+        }
+    }
+
     /// Treats a tracked node as late until its next session message.
     pub(crate) fn set_late(&mut self, node: NodeId, until: Time) {
         if let Some(tracked) = self.nodes.get_mut(&node) {
@@ -209,6 +228,7 @@ impl FailureDetector {
         self.track(now, node, now);
         if let Some(tracked) = self.nodes.get_mut(&node) {
             tracked.liveness.record_message(now);
+            tracked.liveness.extension = Span::ZERO;
             (tracked.has_session, tracked.reported) = (true, Some(NodeState::Ready));
             tracked.awaited_until = None;
         }
@@ -245,8 +265,18 @@ impl FailureDetector {
 
     /// The time of the last contact, if all nodes that are not Down have gone quiet.
     fn quiet_since(&self, now: Time) -> Option<Time> {
-        let last = self.not_down().map(|it| it.liveness.last_contact()).max()?;
-        (now.since(last) > PROBE_AFTER).then_some(last)
+        let due = |it: &TrackedNode| it.liveness.last_contact().max(it.liveness.silent_from());
+        let last = self.expected(now).map(due).max()?;
+        // The ping of any metered worker shows that the link has worked since.
+        let has_link = self.not_down().any(|it| it.liveness.last_message > last);
+        (now.since(last) > PROBE_AFTER && !has_link).then_some(last)
+    }
+
+    /// The nodes whose silence means something: those that are neither Down nor between two slow pings.
+    fn expected(&self, now: Time) -> impl Iterator<Item = &TrackedNode> {
+        self.not_down().filter(move |it| {
+            it.liveness.extension == Span::ZERO || it.liveness.silent_from() <= now
+        })
     }
 
     fn not_down(&self) -> impl Iterator<Item = &TrackedNode> {
@@ -257,7 +287,7 @@ impl FailureDetector {
     /// gone quiet, the local link is the likely cause. An isolated leader of several managers can
     /// commit nothing, but a sole manager would move all tasks to itself.
     fn detect_isolation(&self, now: Time) -> Option<Time> {
-        self.quiet_since(now).filter(|_| self.is_link_down || self.not_down().count() > 1)
+        self.quiet_since(now).filter(|_| self.is_link_down || self.expected(now).count() > 1)
     }
 
     /// Marks the nodes as late while the leader is isolated. Without a carrier, their timeouts
@@ -267,8 +297,9 @@ impl FailureDetector {
         for tracked in self.nodes.values_mut().filter(|it| it.reported != Some(NodeState::Down)) {
             tracked.awaited_until = Some(now + RETURN_TIMEOUT);
             if self.is_link_down {
-                let Liveness { last_message, last_probe_response, .. } = &mut tracked.liveness;
-                *last_message = timed_out.max(*last_message);
+                let Liveness { last_message, last_probe_response, extension, .. } =
+                    &mut tracked.liveness;
+                *last_message = Time(timed_out.0.saturating_sub(extension.0)).max(*last_message);
                 *last_probe_response = timed_out.max(*last_probe_response);
             }
         }
@@ -290,9 +321,11 @@ impl FailureDetector {
             .replace(now)
             .map_or(Span::ZERO, |last_evaluated| now.since(last_evaluated));
         if gap > STALL_THRESHOLD {
-            // Nodes that were already Down stay Down.
-            let not_down =
-                self.nodes.values_mut().filter(|it| it.reported != Some(NodeState::Down));
+            // Nodes that were already Down stay Down. The leader sleeps until a metered worker's
+            // deadline, and that is no stall.
+            let not_down = self.nodes.values_mut().filter(|it| {
+                it.reported != Some(NodeState::Down) && it.liveness.extension == Span::ZERO
+            });
             not_down.for_each(|tracked| tracked.liveness.discount_gap(now, gap));
         }
         let isolated = self.detect_isolation(now);
@@ -379,6 +412,43 @@ mod tests {
             }
             assert_eq!(now, at(down_ms) + Span(1));
         }
+    }
+
+    /// Runs the detector until `node` is Down. `pinging` nodes ping every 25 s meanwhile.
+    fn time_of_down(detector: &mut FailureDetector, node: u128, pinging: &[u128]) -> Time {
+        let (mut now, mut next_ping) = (at(0), at(25_000));
+        while !detector.evaluate(now).contains(&(NodeId::new(node), NodeState::Down)) {
+            now = detector.deadline(now).unwrap().min(next_ping);
+            if now == next_ping {
+                pinging.iter().for_each(|it| detector.record_message(now, NodeId::new(*it)));
+                next_ping = now + Span::from_secs(25);
+            }
+        }
+        now
+    }
+
+    /// Nodes 1 to `metered` are metered workers, and the others up to `count` are on the LAN.
+    fn detector_with(metered: u128, count: u128) -> FailureDetector {
+        let mut detector = FailureDetector::default();
+        (1..=count).for_each(|node| detector.session_opened(at(0), NodeId::new(node)));
+        for node in (1..=metered).map(NodeId::new) {
+            detector.set_outbound_only(node, true);
+            detector.set_ping_interval(node, Span::from_secs(25));
+        }
+        detector
+    }
+
+    #[test]
+    fn a_metered_worker_is_down_after_its_own_timeout_and_delays_no_other_node() {
+        assert_eq!(time_of_down(&mut detector_with(1, 1), 1, &[]), at(43_800) + Span(1));
+        assert_eq!(time_of_down(&mut detector_with(1, 2), 2, &[1]), at(1_200) + Span(1));
+    }
+
+    #[test]
+    fn a_metered_worker_does_not_hide_that_the_leader_is_cut_off() {
+        let mut detector = detector_with(1, 3);
+        assert!(time_of_down(&mut detector, 2, &[]) > at(10_000));
+        assert!(detector.awaited_until(NodeId::new(2)).is_some());
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! The `--dispatcher-heartbeat` setting. As in Docker, a node's tasks are replaced after three
-//! missed heartbeat periods. The setting does not change how often sessions ping, or when routing
-//! to a node stops.
+//! missed heartbeat periods.
+//!
+//! With a long period, an outbound-only worker counts as *metered*: it pings as rarely as its router
+//! allows, and neither gossips nor keeps spare tunnels. For all other nodes, the setting changes
+//! neither how often they ping nor when routing to them stops.
 
 use serde::{Deserialize, Serialize};
 use skep_base::encoding::wire;
@@ -20,6 +23,24 @@ const VERSION: u16 = 1;
 
 /// The default and shortest period: the interval at which sessions ping.
 pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
+
+/// The feature level that metered workers need.
+pub const METERED_LEVEL: u32 = 13;
+
+/// The shortest period at which outbound-only workers are metered.
+const METERED_HEARTBEAT_MIN: Span = Span::from_secs(5);
+
+/// The longest time between two pings. Some routers forget an idle connection after 30 s.
+pub const PING_INTERVAL_MAX: Span = Span::from_secs(25);
+
+/// The longest time that a ping or its response may be late.
+const PING_DELAY_MAX: Span = Span::from_secs(10);
+
+/// How long a connection that pings at this interval may be silent.
+#[must_use]
+pub fn ping_timeout(interval: Span) -> Span {
+    interval + (interval + interval).min(PING_DELAY_MAX)
+}
 
 /// The number of missed periods after which a node's tasks are replaced.
 const MISSED_HEARTBEATS: u64 = 3;
@@ -42,6 +63,12 @@ impl Dispatcher {
     #[must_use]
     pub const fn replace_after(self) -> Span {
         Span::from_nanos(self.heartbeat.as_nanos().saturating_mul(MISSED_HEARTBEATS))
+    }
+
+    /// The interval of an outbound-only worker's pings, if such workers are metered.
+    #[must_use]
+    pub fn metered_ping_interval(self) -> Option<Span> {
+        (self.heartbeat >= METERED_HEARTBEAT_MIN).then(|| self.heartbeat.min(PING_INTERVAL_MAX))
     }
 
     /// Encodes the record for the store.

@@ -13,6 +13,9 @@ use skep_base::id::ServiceId;
 /// Maximum number of services in a load. A node leaves out those with the smallest tasks.
 pub const SERVICES_MAX: usize = 200;
 
+/// A smaller change of a size rarely changes where a task fits.
+const NOTICEABLE_MIB: u32 = 8;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeLoad {
     pub total_mib: u32,
@@ -41,6 +44,23 @@ impl NodeLoad {
         let used = u64::from(self.total_mib.saturating_sub(self.available_mib));
         let tenths = (used * 10).checked_div(self.total_mib.into()).unwrap_or(0);
         u8::try_from(tenths).unwrap_or(10)
+    }
+
+    /// Whether both differ too little to be worth a message on a metered link.
+    #[must_use]
+    pub fn resembles(&self, other: &Self) -> bool {
+        let is_near = |a: u32, b: u32| a.abs_diff(b) <= (a / 8).max(NOTICEABLE_MIB);
+        let is_similar = |(id, load): (&ServiceId, &ServiceLoad)| {
+            other.services.get(id).is_some_and(|it| {
+                it.settled == load.settled
+                    && is_near(it.largest_mib, load.largest_mib)
+                    && is_near(it.starting_mib, load.starting_mib)
+            })
+        };
+        self.is_disk_full == other.is_disk_full
+            && is_near(self.available_mib, other.available_mib)
+            && self.services.len() == other.services.len()
+            && self.services.iter().all(is_similar)
     }
 }
 
@@ -79,6 +99,23 @@ fn parse_service(word: &str) -> Option<(ServiceId, ServiceLoad)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_noticeable_change_ends_the_resemblance() {
+        let parse =
+            |text: &str| text.replace('S', &ServiceId::new(1).to_string()).parse::<NodeLoad>();
+        let load = parse("1000 400 0 S:80:1:0").unwrap();
+        for (text, resembles) in [
+            ("1000 360 0 S:88:1:0", true),
+            ("1000 300 0 S:80:1:0", false),
+            ("1000 400 1 S:80:1:0", false),
+            ("1000 400 0 S:99:1:0", false),
+            ("1000 400 0 S:80:2:0", false),
+            ("1000 400 0", false),
+        ] {
+            assert_eq!(load.resembles(&parse(text).unwrap()), resembles, "{text}");
+        }
+    }
 
     #[test]
     fn the_text_is_stable_and_can_be_extended() {

@@ -52,9 +52,13 @@ impl Loads {
         self.next_sample.filter(|_| !self.is_sampling)
     }
 
-    /// Sets the time of the next sample, or stops sampling.
-    pub(super) const fn schedule(&mut self, at: Option<Time>) {
-        self.next_sample = at;
+    /// Starts or stops sampling.
+    pub(super) fn set_enabled(&mut self, now: Time, is_enabled: bool) {
+        self.next_sample = is_enabled.then(|| self.next_sample.unwrap_or(now));
+    }
+
+    pub(super) const fn sample_at(&mut self, at: Time) {
+        self.next_sample = Some(at);
     }
 
     pub(super) fn on_task_action(&mut self, now: Time) {

@@ -17,6 +17,7 @@ mod beacons;
 mod hostnames;
 mod keys;
 mod load;
+mod metering;
 mod peers;
 
 use std::net::{IpAddr, SocketAddr};
@@ -29,7 +30,9 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_host::gossip::{AdmittedNodes, Config, Gossip, Keys, Member, PORT};
 use skep_host::net::address::{all_addresses, has_carrier};
+use skep_host::peers::Outbox;
 use skep_logic::dispatcher::LocalAddress;
+use skep_logic::mesh::MeshRecords;
 use skep_logic::store::Store;
 use skep_logic::worker::Worker;
 use skep_model::address::host_of;
@@ -42,6 +45,7 @@ pub(crate) use self::beacons::LeaderContact;
 use self::hostnames::HostnameLookups;
 use self::keys::{Keyring, key_id};
 use self::load::Loads;
+use self::metering::Metering;
 use crate::host::Host;
 use crate::rpc::{Hints, Rpc};
 use crate::sink::Sink;
@@ -103,6 +107,7 @@ pub(crate) struct Discovery {
     beacons: BeaconSchedule,
     retry_at: Option<Time>,
     loads: Loads,
+    metering: Metering,
 }
 
 impl Discovery {
@@ -131,6 +136,7 @@ impl Discovery {
             beacons: BeaconSchedule::default(),
             retry_at: None,
             loads: Loads::new(sink),
+            metering: Metering::default(),
         }
     }
 
@@ -192,6 +198,25 @@ impl Discovery {
         self.publish(LEADER_ENTRY, term);
     }
 
+    /// Updates which workers are metered. `session` is this node's with the leader.
+    pub(crate) fn set_metered(&mut self, records: &MeshRecords, session: Option<&Outbox>) {
+        if self.metering.update(records)
+            && let Some(gossip) = &self.gossip
+        {
+            gossip.avoid(self.metering.addresses.clone());
+        }
+        self.metering.use_session(self.node, session, self.loads.nodes.get(&self.node));
+    }
+
+    pub(crate) fn on_new_session(&mut self) {
+        self.metering.sent_load = None;
+    }
+
+    /// Records the load that a metered worker has sent to this leader.
+    pub(crate) fn set_load(&mut self, node: NodeId, load: NodeLoad) {
+        self.loads.nodes.insert(node, load);
+    }
+
     /// Starts or stops gossip as needed and runs its timers.
     pub(crate) fn reconcile(
         &mut self,
@@ -208,13 +233,14 @@ impl Discovery {
         let has_peers = known.store.is_none_or(|store| store.nodes().nth(1).is_some());
         let advertise = self.address.map(|it| SocketAddr::new(it.ip(), PORT));
         let advertise = advertise.filter(|_| has_peers && !self.keyring.keys().is_empty());
+        self.loads.set_enabled(now, advertise.is_some());
+        let advertise = advertise.filter(|_| !self.metering.is_silent);
         if self.gossip.is_some() && advertise == self.advertised {
             return;
         }
         if let Some(gossip) = self.gossip.take() {
             self.stopping = Some(gossip);
             self.beacons = BeaconSchedule::default();
-            self.loads.schedule(None);
         }
         self.stopping.take_if(|gossip| gossip.poll_stop());
         if self.stopping.is_some() {
@@ -266,7 +292,9 @@ impl Discovery {
 
     /// Updates and returns the last known load of each node in the store.
     pub(crate) fn refresh_loads(&mut self, store: &Store) -> &BTreeMap<NodeId, NodeLoad> {
-        let gossiped = self.members(|member| member.values.get(LOAD_ENTRY)?.parse().ok());
+        let mut gossiped = self.members(|member| member.values.get(LOAD_ENTRY)?.parse().ok());
+        // Gossip remembers an outdated load for a while after a worker has become silent.
+        gossiped.retain(|node, _| !self.metering.workers.contains_key(node));
         self.loads.nodes.extend(gossiped);
         self.loads.nodes.retain(|node, _| store.node(*node).is_some());
         &self.loads.nodes
@@ -359,10 +387,11 @@ impl Discovery {
         match Gossip::start(config, keys) {
             Ok(gossip) => {
                 log::debug!("gossip has started as {advertise}");
+                gossip.avoid(self.metering.addresses.clone());
                 (self.gossip, self.retry_at) = (Some(gossip), None);
                 self.lookups = HostnameLookups::starting_at(now);
                 self.beacons = BeaconSchedule::starting_at(now);
-                self.loads.schedule(Some(now));
+                self.loads.sample_at(now);
                 self.publish(ADDRESS_ENTRY, self.address);
                 self.publish(KEY_ID_ENTRY, self.keyring.newest_id());
                 self.publish(LEADER_ENTRY, self.leader_term);
@@ -379,6 +408,7 @@ impl Discovery {
         let names = lookups.poll(now, || {
             let alive = self.members(|member| member.alive.then_some(()));
             let nodes = known.store.into_iter().flat_map(Store::nodes);
+            let nodes = nodes.filter(|it| !self.metering.workers.contains_key(&it.id));
             let unreachable = nodes.filter(|it| it.id != self.node && !alive.contains_key(&it.id));
             unreachable.map(|node| node.description.hostname.clone()).collect()
         });

@@ -263,6 +263,8 @@ impl EventLoop {
         self.shared
             .set_leaderless(self.node.manager().is_some_and(|it| it.raft().leader().is_none()));
         let known = known_nodes(&self.node);
+        self.rpc.set_ping_interval(self.node.worker().ping_interval());
+        self.discovery.set_metered(self.node.worker().mesh_records(), self.connection.outbox());
         self.discovery.reconcile(now, &self.identity, known, &self.rpc);
         let contact = match self.node.session().leader() {
             _ if self.node.is_leader() => LeaderContact::IsLeader,

@@ -75,6 +75,7 @@ impl EventLoop {
             Output::RetireLog => self.retire_log(),
             Output::SessionAccepted => {
                 self.connection.accept();
+                self.discovery.on_new_session();
                 self.refresh_address();
             }
             Output::CloseSession => self.connection.close(),

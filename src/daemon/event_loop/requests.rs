@@ -227,7 +227,7 @@ impl EventLoop {
         let mut peers = BTreeMap::new();
         for record in self.node.worker().mesh_records().nodes() {
             // The address of an outbound-only worker is its router's.
-            if let MeshRecord::Node { node, address, access } = record
+            if let MeshRecord::Node { node, address, access, .. } = record
                 && !matches!(access, NodeAccess::OutboundOnly(_))
             {
                 let port = self.address_of(*node).map_or(RPC_PORT, |it| port_of(&it));

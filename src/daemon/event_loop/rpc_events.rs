@@ -10,7 +10,7 @@ use skep_raft::codec;
 
 use super::{EventLoop, known_nodes};
 use crate::manager::callers;
-use crate::rpc::{Rpc, RpcEvent, respond};
+use crate::rpc::{NodeEvent, Rpc, RpcEvent, respond};
 use crate::security::authority;
 
 impl EventLoop {
@@ -38,6 +38,10 @@ impl EventLoop {
             RpcEvent::Reachable { peer } => return Some(Input::Manager(Reachable { peer })),
             RpcEvent::NodeReturned(node) => return Some(Input::Manager(NodeReturned(node))),
             RpcEvent::Node(..) if !self.node.is_leader() => {}
+            RpcEvent::Node(id, NodeEvent::Load(text)) => {
+                self.discovery.set_load(id.node, text.parse().ok()?);
+                self.refresh_loads();
+            }
             RpcEvent::Node(id, event) => {
                 return self.sessions.decode(id, event).map(Input::Dispatcher);
             }

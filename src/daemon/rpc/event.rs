@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use async_channel::Sender;
 use skep_base::id::{NodeId, RequestId};
-use skep_base::time::Time;
+use skep_base::time::{Span, Time};
 use skep_host::peers::Outbox;
 use skep_logic::command::Command;
 use skep_logic::command::Reply;
@@ -126,6 +126,9 @@ pub(crate) enum NodeEvent {
     },
     Report(QueuedReport),
     Description(Vec<u8>),
+    PingInterval(Span),
+    /// The text of a metered worker's load.
+    Load(String),
     Closed(CloseReason),
 }
 

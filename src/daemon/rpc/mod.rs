@@ -39,7 +39,7 @@ use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::sync::Mutex;
-use skep_base::time::Time;
+use skep_base::time::{Span, Time};
 use skep_host::data::DataStore;
 use skep_host::peers::{ConnectionLimits, Endpoint, Forwarder, Listener, Outbox};
 use skep_host::pki::{Credentials, PkiError, Root};
@@ -47,6 +47,7 @@ use skep_host::runtime::Runtime;
 use skep_host::secrets::vault::Vault;
 use skep_logic::dispatcher::io::SessionId;
 use skep_logic::manager::{Manager, wire};
+use skep_model::dispatcher::HEARTBEAT_MIN;
 use skep_model::node::{NodeDescription, Role};
 use skep_model::protocol::control::{Identity, REMOVED_MAX};
 use skep_model::protocol::peer::{CertificateId, ManagerAddress, Message, Refusal, Registration};
@@ -101,6 +102,9 @@ struct Shared {
     renews_leases_until: Mutex<Time>,
     /// Each node's last ping since [`Rpc::take_pings`].
     pings: Mutex<BTreeMap<NodeId, (SessionId, Time)>>,
+    /// The worker's ping interval, and a queue with its latest change for the session.
+    ping_interval: Mutex<Span>,
+    ping_intervals: (Sender<Span>, async_channel::Receiver<Span>),
     /// Total size of the reports queued for the event loop.
     reports: Arc<AtomicUsize>,
     /// Limits the log streams that are served at once.
@@ -201,6 +205,8 @@ impl Rpc {
             api_socket,
             renews_leases_until: Mutex::default(),
             pings: Mutex::default(),
+            ping_interval: Mutex::new(HEARTBEAT_MIN),
+            ping_intervals: async_channel::bounded(1),
             reports: Arc::default(),
             logs_served: smol::lock::Semaphore::new(calls::LOGS_SERVED_MAX),
             execs_served: smol::lock::Semaphore::new(calls::EXECS_SERVED_MAX),
@@ -228,6 +234,13 @@ impl Rpc {
     /// quadratic time. The loop must call this before it handles an event or runs its timers.
     pub(crate) fn take_pings(&self) -> impl Iterator<Item = (SessionId, Time)> + use<> {
         std::mem::take(&mut *self.shared.pings.lock()).into_values()
+    }
+
+    /// Sets the interval at which this node's sessions ping the leader.
+    pub(crate) fn set_ping_interval(&self, interval: Span) {
+        if std::mem::replace(&mut *self.shared.ping_interval.lock(), interval) != interval {
+            self.shared.announce_ping_interval();
+        }
     }
 
     /// Updates the addresses and worker roles of the cluster's nodes, which only a manager knows.

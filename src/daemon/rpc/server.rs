@@ -227,6 +227,8 @@ async fn session(
             Message::Register(Registration { description, .. }) => {
                 NodeEvent::Description(description)
             }
+            Message::PingInterval(interval) => NodeEvent::PingInterval(interval),
+            Message::Load(text) => NodeEvent::Load(text),
             Message::Restarting => return close_reason = CloseReason::Restart,
             Message::ShuttingDown => return close_reason = CloseReason::Shutdown,
             other => {

@@ -17,9 +17,10 @@ use async_io::Timer;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_host::peers::{
-    Connection, ConnectionError, DialError, Outbox, OutgoingCall, with_timeout,
+    Connection, ConnectionError, DialError, Outbox, OutboxReceiver, OutgoingCall, with_timeout,
 };
 use skep_logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
+use skep_model::dispatcher::METERED_LEVEL;
 use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 use smol::future::or;
 
@@ -58,6 +59,18 @@ fn description(shared: &Shared, level: u32) -> Vec<u8> {
     description.outbound_only = shared.directory.lock().outbound_only;
     shared.directory.lock().sent_description = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
+}
+
+impl Shared {
+    /// Passes the current ping interval to the session.
+    pub(super) fn announce_ping_interval(&self) {
+        let interval = self.ping_interval.lock();
+        log_unsent!(
+            trace,
+            self.ping_intervals.0.force_send(*interval),
+            "the RPC thread has stopped"
+        );
+    }
 }
 
 /// Finds the leader and maintains a session with it until the thread exits.
@@ -166,7 +179,7 @@ async fn run(
     let mut receiver = SessionReceiver::new(shared, number, reset_tx);
     let started_at = shared.clock.mono();
     let closed = async {
-        connection.drive(&outbox_rx, |message| receiver.receive(message)).await?;
+        Box::pin(receiver.drive(connection, &outbox_rx)).await?;
         Ok(shared.clock.mono().since(started_at) < SHORT_SESSION)
     };
     let stale = async {
@@ -332,6 +345,20 @@ struct SessionReceiver<'a> {
 impl<'a> SessionReceiver<'a> {
     fn new(shared: &'a Shared, number: u64, ended: async_channel::Sender<()>) -> Self {
         Self { shared, number, started_at: shared.clock.mono(), parts: Vec::new(), ended }
+    }
+
+    async fn drive(
+        &mut self,
+        connection: Connection,
+        outbox: &OutboxReceiver,
+    ) -> Result<(), ConnectionError> {
+        let shared = self.shared;
+        let receive = |message| self.receive(message);
+        if connection.level() < METERED_LEVEL {
+            return connection.drive(outbox, receive).await;
+        }
+        shared.announce_ping_interval();
+        connection.drive_with_intervals(outbox, &shared.ping_intervals.1, receive).await
     }
 
     fn receive(&mut self, message: Message) {

@@ -27,7 +27,8 @@ impl LeaderSessions {
     pub(crate) fn decode(&mut self, id: SessionId, event: NodeEvent) -> Option<Input> {
         let decoded = match event {
             NodeEvent::Opened(session) => return self.request_session(id, *session),
-            NodeEvent::PingsPending { .. } => return None,
+            NodeEvent::PingsPending { .. } | NodeEvent::Load(_) => return None,
+            NodeEvent::PingInterval(interval) => Ok(Input::PingInterval(id, interval)),
             NodeEvent::Report(report) => {
                 wire::decode_report(&report.bytes).map(|report| Input::Report(id, report))
             }

@@ -31,6 +31,9 @@ struct Cached {
     /// The same for the flags of fallback tasks.
     #[serde(with = "Since::<8>")]
     has_fallbacks: bool,
+    /// The same for the ping intervals of metered workers.
+    #[serde(with = "Since::<13>")]
+    has_metered_workers: bool,
 }
 
 /// The cache file. Failures are only logged, since the cache is an optimization.
@@ -50,6 +53,7 @@ impl MeshCache {
             update: records.full_update(),
             has_advisory_fields: records.has_outbound_only_node() || records.has_hostnames(),
             has_fallbacks: records.has_fallbacks(),
+            has_metered_workers: records.metered_workers().next().is_some(),
         };
         let path = self.path.clone();
         let write = move || state_file::write_unsynced(&path, Kind::MESH, FORMAT_VERSION, &cached);

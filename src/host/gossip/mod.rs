@@ -24,7 +24,7 @@ use std::thread::JoinHandle;
 use async_channel::Receiver;
 use async_io::Async;
 use nix::sys::socket::SockType;
-use skep_base::collections::BTreeMap;
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::time::Time;
 use skep_os::clock::Clock;
 use skep_os::reactor::Socket;
@@ -223,6 +223,11 @@ impl Gossip {
     /// heals a partition after both sides have forgotten each other.
     pub fn set_seeds(&self, addresses: Vec<SocketAddr>) {
         self.shared.set_addresses(addresses);
+    }
+
+    /// Sets the addresses with which this node starts no round. It still responds to them.
+    pub fn avoid(&self, addresses: BTreeSet<IpAddr>) {
+        self.shared.set_avoided(addresses);
     }
 
     /// Broadcasts this node's address on its LAN, so that members contact it. Does not block.

@@ -61,6 +61,8 @@ struct DesiredState {
     keys: Keys,
     nodes: Arc<AdmittedNodes>,
     addresses: Vec<SocketAddr>,
+    /// The addresses with which this node starts no round.
+    avoided: BTreeSet<IpAddr>,
     stop: bool,
 }
 
@@ -92,6 +94,7 @@ impl SharedState {
             keys,
             nodes: Arc::default(),
             addresses: config.seeds.clone(),
+            avoided: BTreeSet::new(),
             stop: false,
         };
         let shared = Self {
@@ -153,6 +156,14 @@ impl SharedState {
 
     pub(super) fn set_addresses(&self, addresses: Vec<SocketAddr>) {
         self.desired.lock().addresses = addresses;
+    }
+
+    pub(super) fn set_avoided(&self, avoided: BTreeSet<IpAddr>) {
+        self.desired.lock().avoided = avoided;
+    }
+
+    pub(super) fn is_avoided(&self, ip: IpAddr) -> bool {
+        self.desired.lock().avoided.contains(&ip)
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {

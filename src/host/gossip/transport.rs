@@ -138,7 +138,10 @@ impl Datagram for GossipTransport {
     fn send_to<'a>(&'a self, message: &'a [u8], to: SocketAddr) -> Boxed<'a, io::Result<usize>> {
         let now = self.shared.record_iteration();
         let decoded = wire::read(message).filter(|message| !message.is_empty());
-        let encoded = decoded.and_then(|message| {
+        let is_avoided = |it: &wire::Message| {
+            matches!(it, wire::Message::Syn { .. }) && self.shared.is_avoided(to.ip())
+        };
+        let encoded = decoded.filter(|it| !is_avoided(it)).and_then(|message| {
             let peer_digests = self.peer_digests.lock();
             let (empty, peer_digest) = (TaggedDigest::new(), peer_digests.get(&to));
             if peer_digest

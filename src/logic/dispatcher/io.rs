@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
-use skep_base::time::Time;
+use skep_base::time::{Span, Time};
 use skep_model::cluster::Fence;
 use skep_model::node::{NodeDescription, Role};
 use skep_model::protocol::peer::{
@@ -67,6 +67,8 @@ pub enum Input {
     Open(Box<SessionRequest>),
     /// A ping arrived at this time. The caller may hold pings back until it next steps the node.
     Heartbeat(SessionId, Time),
+    /// A metered worker pings at this interval from now on.
+    PingInterval(SessionId, Span),
     Report(SessionId, Report),
     /// The node's description changed.
     Describe(SessionId, Box<NodeDescription>),

@@ -118,6 +118,7 @@ impl Dispatcher {
                     self.reconcile_session(now, id.node, cx, out);
                 }
             }
+            Input::PingInterval(id, interval) => self.set_ping_interval(now, id, interval),
             Input::Report(id, report) => {
                 if self.touch(now, id).is_some() {
                     out.push(Output::Manager(ManagerInput::Report { node: id.node, report }));
@@ -137,10 +138,7 @@ impl Dispatcher {
             Input::ProbeAnswered(node) => self.detector.record_probe_response(now, node),
             Input::StoreChanged => {
                 self.track_nodes(now, cx, out);
-                for node in cx.manager.store().nodes() {
-                    let is_outbound_only = node.description.outbound_only.is_some();
-                    self.detector.set_outbound_only(node.id, is_outbound_only);
-                }
+                self.update_access(cx.manager);
             }
             Input::LateNodes(nodes, until) => {
                 self.track_nodes(now, cx, out);
@@ -324,6 +322,25 @@ impl Dispatcher {
         let (id, role, description) = (node.id, node.spec.role, Box::new(node.description.clone()));
         let command = Command::AddNode { id, description, role, address, manager };
         out.push(Output::UpdateAddress(SessionId { node: id, number: 0 }, command));
+    }
+
+    fn set_ping_interval(&mut self, now: Time, id: SessionId, interval: Span) {
+        if self.touch(now, id).is_some() {
+            self.detector.set_ping_interval(id.node, interval);
+        }
+    }
+
+    /// Tells the failure detector which workers are outbound-only or metered.
+    fn update_access(&mut self, manager: &Manager) {
+        for node in manager.store().nodes() {
+            self.detector.set_outbound_only(node.id, node.description.outbound_only.is_some());
+            // The worker notices a change of leader only with its next ping.
+            if let Some(interval) = manager.store().metered_ping_interval(node)
+                && !self.latest_sessions.contains_key(&node.id)
+            {
+                self.detector.set_ping_interval(node.id, interval);
+            }
+        }
     }
 
     /// Updates the failure detector after nodes were added to or removed from the store.

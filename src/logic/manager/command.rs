@@ -18,7 +18,7 @@ use skep_model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateS
 use skep_model::spec_check::ValidSpec;
 
 use super::io::Output;
-use super::nodes::{NewNode, dispatcher_of};
+use super::nodes::NewNode;
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
 use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
@@ -458,7 +458,7 @@ impl Manager {
         View {
             index: store.index(),
             cluster: store.cluster().cloned(),
-            dispatcher: dispatcher_of(store),
+            dispatcher: store.dispatcher(),
             node: Some(self.config.node),
             leader: self.raft.leader(),
             voters: self.raft.members().voters.clone(),

@@ -8,6 +8,7 @@
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_model::dispatcher;
 use skep_model::network::{Connectivity, Network};
 use skep_model::node::Node;
 use skep_model::object::ObjectId;
@@ -109,6 +110,9 @@ impl Mesh {
                     self.services.insert(*id);
                 }
                 Effect::Put(Stored::Cluster(_)) => self.cluster_changed = true,
+                Effect::Put(Stored::Resource(it)) if it.kind == dispatcher::RESOURCE_KIND => {
+                    self.cluster_changed = true;
+                }
                 Effect::Put(_) | Effect::Remove(_) => {}
             }
         }
@@ -176,6 +180,10 @@ impl Mesh {
                 changed.push(key);
             }
         };
+        if self.cluster_changed {
+            // The feature level and the heartbeat period decide which workers are metered.
+            self.nodes.extend(store.nodes().map(|node| node.id));
+        }
         if std::mem::take(&mut self.cluster_changed) || !self.nodes.is_empty() {
             let record = FloatingIpRecord::from_store(store).map(MeshRecord::FloatingIp);
             set(RecordKey::FloatingIp(()), record);
@@ -187,7 +195,7 @@ impl Mesh {
             for id in std::mem::take(&mut self.nodes) {
                 set(
                     RecordKey::Node(id),
-                    store.node(id).and_then(|it| node_record(it, needs_relays)),
+                    store.node(id).and_then(|it| node_record(store, it, needs_relays)),
                 );
             }
         }
@@ -218,13 +226,14 @@ impl Mesh {
     }
 }
 
-fn node_record(node: &Node, needs_relays: bool) -> Option<MeshRecord> {
+fn node_record(store: &Store, node: &Node, needs_relays: bool) -> Option<MeshRecord> {
     let access = match node.description.outbound_only {
         Some(lan) => NodeAccess::OutboundOnly(lan),
         None if needs_relays && node.manager.is_some() => NodeAccess::Relay,
         None => NodeAccess::Direct,
     };
-    Some(MeshRecord::Node { node: node.id, address: node.address.parse().ok()?, access })
+    let (address, ping_interval) = (node.address.parse().ok()?, store.metered_ping_interval(node));
+    Some(MeshRecord::Node { node: node.id, address, access, ping_interval })
 }
 
 /// A task with each of its networks.

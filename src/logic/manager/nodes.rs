@@ -4,7 +4,7 @@ use skep_base::collections::BTreeSet;
 use skep_base::encoding::schema;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
-use skep_model::dispatcher::{self, Dispatcher};
+use skep_model::dispatcher::Dispatcher;
 use skep_model::entry::{Change, Precondition};
 use skep_model::load::NodeLoad;
 use skep_model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
@@ -21,7 +21,6 @@ use crate::command::CommandError;
 use crate::failure_detector::SESSION_TIMEOUT;
 use crate::orchestrator::{self, ORPHAN_AFTER, Transaction};
 use crate::restore_state::latest_restore;
-use crate::store::Store;
 
 impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.
@@ -283,7 +282,7 @@ impl Manager {
 
     /// The cluster's heartbeat setting.
     pub(super) fn dispatcher(&self) -> Dispatcher {
-        dispatcher_of(&self.committed)
+        self.committed.dispatcher()
     }
 
     /// Lets the orchestrator replace the tasks of nodes whose failover delay is over.
@@ -379,9 +378,4 @@ const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempti
 
 fn node_not_found(id: NodeId) -> CommandError {
     CommandError::NotFound(format!("node {id} not found").into())
-}
-
-pub(super) fn dispatcher_of(store: &Store) -> Dispatcher {
-    let stored = store.resource_named(dispatcher::RESOURCE_KIND, dispatcher::RESOURCE_NAME);
-    stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
 }

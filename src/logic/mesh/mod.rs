@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
+use skep_base::time::Span;
 use skep_model::protocol::route::{ListenKey, Source};
 use skep_model::service::{Port, PublishMode};
 
@@ -59,6 +60,9 @@ pub enum MeshRecord {
         address: IpAddr,
         #[serde(with = "Advisory::<6>")]
         access: NodeAccess,
+        /// Set if the node is a metered worker ([`skep_model::dispatcher`]).
+        #[serde(with = "Advisory::<13>")]
+        ping_interval: Option<Span>,
     },
     /// A service on a network.
     Service {
@@ -227,6 +231,24 @@ impl MeshRecords {
             MeshRecord::Node { access: NodeAccess::OutboundOnly(lan), .. } => Some(*lan),
             _ => None,
         }
+    }
+
+    /// The ping interval of `node`, if it is a metered worker.
+    pub fn ping_interval(&self, node: NodeId) -> Option<Span> {
+        match self.get(RecordKey::Node(node))? {
+            MeshRecord::Node { ping_interval, .. } => *ping_interval,
+            _ => None,
+        }
+    }
+
+    /// The metered workers, with their routers' addresses.
+    pub fn metered_workers(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
+        self.nodes().filter_map(|record| match record {
+            MeshRecord::Node { node, address, ping_interval: Some(_), .. } => {
+                Some((*node, *address))
+            }
+            _ => None,
+        })
     }
 
     /// Whether any node accepts no inbound connections.

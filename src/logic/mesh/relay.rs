@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use skep_base::id::NodeId;
-use skep_model::protocol::route::{OutboundOnlyPeer, RelayRole, RelayRoute};
+use skep_model::protocol::route::{MeteredWorkers, OutboundOnlyPeer, RelayRole, RelayRoute};
 use skep_model::protocol::tunnel;
 
 use super::{MeshRecord, MeshRecords, RecordKey};
@@ -45,7 +45,7 @@ struct NodeRecord {
 impl NodeRecord {
     const fn new(record: &MeshRecord) -> Option<Self> {
         match *record {
-            MeshRecord::Node { node, address, access } => Some(Self { node, address, access }),
+            MeshRecord::Node { node, address, access, .. } => Some(Self { node, address, access }),
             MeshRecord::Service { .. } | MeshRecord::Task { .. } | MeshRecord::FloatingIp(_) => {
                 None
             }
@@ -77,7 +77,8 @@ pub(super) fn route(local: NodeId, records: &MeshRecords) -> Option<RelayRoute> 
         NodeAccess::Relay => RelayRole::Relay,
         NodeAccess::OutboundOnly(rpc_address) => RelayRole::OutboundOnly { rpc_address },
     };
-    let mut route = RelayRoute { role, relays: Vec::new(), outbound_only: Vec::new() };
+    let metered = MeteredWorkers { own: records.ping_interval(local), peers: Vec::new() };
+    let mut route = RelayRoute { role, relays: Vec::new(), outbound_only: Vec::new(), metered };
     for peer in other_nodes(records, local) {
         match peer.access {
             NodeAccess::Direct => {}
@@ -85,6 +86,8 @@ pub(super) fn route(local: NodeId, records: &MeshRecords) -> Option<RelayRoute> 
             NodeAccess::OutboundOnly(_) => {
                 let lan_address = own.lan_address_of(peer).map(|lan| lan.ip());
                 route.outbound_only.push(OutboundOnlyPeer { node: peer.node, lan_address });
+                let interval = records.ping_interval(peer.node);
+                route.metered.peers.extend(interval.map(|interval| (peer.node, interval)));
             }
         }
     }
@@ -140,7 +143,10 @@ mod tests {
             (7, [192, 168, 1, 7], lan(7)),
         ] {
             let (node, address) = (NodeId::new(id), address.into());
-            records.set(RecordKey::Node(node), Some(MeshRecord::Node { node, address, access }));
+            records.set(
+                RecordKey::Node(node),
+                Some(MeshRecord::Node { node, address, access, ping_interval: None }),
+            );
         }
         records
     }
@@ -180,6 +186,7 @@ mod tests {
             role: RelayRole::OutboundOnly { rpc_address: ([192, 168, 1, 4], 2377).into() },
             relays: vec![NodeId::new(1), NodeId::new(2)],
             outbound_only: vec![peer(5, Some(5)), peer(6, None), peer(7, Some(7))],
+            metered: MeteredWorkers::default(),
         };
         assert_eq!(route(NodeId::new(4), &records), Some(expected));
         for id in 4..=7 {

@@ -31,7 +31,7 @@ fn port(published: u16) -> PublishedPort {
 fn node(id: u128) -> MeshRecord {
     let last = u8::try_from(id).unwrap();
     let (node, access) = (NodeId::new(id), super::NodeAccess::Direct);
-    MeshRecord::Node { node, address: [192, 168, 0, last].into(), access }
+    MeshRecord::Node { node, address: [192, 168, 0, last].into(), access, ping_interval: None }
 }
 
 fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> MeshRecord {

@@ -191,11 +191,17 @@ impl Rotation {
             }
             [_, next, ..] => {
                 let acknowledged = (cx.nodes_with_key)(next);
+                // Such a worker gets the key in its session, and does not gossip.
+                let is_metered = |node| {
+                    cx.store
+                        .node(node)
+                        .is_some_and(|it| cx.store.metered_ping_interval(it).is_some())
+                };
                 let mut connected = cx.dispatcher.certificates().peekable();
                 // A new leader has no sessions yet, which must not count as all nodes
                 // acknowledging.
                 let all_acknowledged = connected.peek().is_some()
-                    && connected.all(|(node, _)| acknowledged.contains(&node));
+                    && connected.all(|(node, _)| acknowledged.contains(&node) || is_metered(node));
                 all_acknowledged || age >= GOSSIP_KEY_ACK_TIMEOUT
             }
         }

@@ -9,6 +9,7 @@
 mod apply;
 mod feed;
 mod files;
+mod heartbeat;
 mod index;
 mod snapshot;
 mod stored;

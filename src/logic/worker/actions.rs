@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, TaskId};
-use skep_base::time::{Now, Time};
+use skep_base::time::Now;
 use skep_model::cluster::Fence;
 use skep_model::network::Network;
 use skep_model::problem::Problem;
@@ -19,6 +19,7 @@ use super::interruptions::is_stopped;
 use super::io::{Action, Config, Outcome, Output, PersistedTask, Prepare};
 use super::next_step::{DRAIN_POLL_INTERVAL, Step, next_step};
 use super::owners::Owners;
+use super::session::Session;
 use super::task_machine::{ActionKind, DATA_RETRY_MAX, Desired, HostState, TaskMachine};
 use super::writers::{LayerHolders, StoppingWriters, report_wait};
 use crate::template;
@@ -55,7 +56,8 @@ impl Worker {
                 }
                 Step::Act(ActionKind::Prepare | ActionKind::Start)
                     if owners.hold_member(state, now) => {}
-                Step::Act(ActionKind::Start) if owners.block_start(&state.task) => {}
+                Step::Act(ActionKind::Start)
+                    if owners.block_start(&state.task) || self.session.awaits_renewal(state) => {}
                 Step::Act(ActionKind::Prepare) if self.files.is_missing_files_for(&state.task) => {
                     if !self.session.is_open() {
                         self.files.report_missing_file(state, now, out);
@@ -74,10 +76,7 @@ impl Worker {
                             let (config, files) = (&self.config, &self.files);
                             prepare(state, now, config, &self.networks, files, self.fence, &owners)
                         }
-                        ActionKind::Start => {
-                            let deadline = self.session.start_deadline(state);
-                            Some(start(state, now, deadline))
-                        }
+                        ActionKind::Start => Some(start(state, now, &self.session)),
                         ActionKind::CheckConnections => {
                             Some(Action::CheckConnections { pid: state.pid })
                         }
@@ -251,11 +250,11 @@ fn claim_addresses(
     free
 }
 
-fn start(state: &mut TaskMachine, now: Now, deadline: Option<Time>) -> Action {
+fn start(state: &mut TaskMachine, now: Now, session: &Session) -> Action {
     if state.status.state < TaskState::Starting {
         state.set_state(TaskState::Starting, now.wall, "starting", Problem::default());
     }
-    Action::Start { deadline }
+    Action::Start { deadline: session.start_deadline(state) }
 }
 
 fn on_connections_checked(state: &mut TaskMachine, now: Now, has_clients: bool) {

@@ -157,7 +157,8 @@ impl Worker {
             Input::Assignments(assignments) => self.apply_assignments(now, assignments, out),
             Input::Mesh(update) => {
                 self.routes.apply_mesh_update(update, self.config.node);
-                // Only the table depends on the records.
+                self.update_ping_interval(now.mono);
+                // Apart from that, only the table depends on the records.
                 if !self.routes.is_due(now.mono) {
                     return;
                 }
@@ -166,8 +167,9 @@ impl Worker {
             Input::SessionLost => self.session.close(now.mono),
             Input::Removed => self.handle_node_removed(now),
             Input::LeaderResponded { at, single_manager } => {
-                self.session.record_response(at, single_manager);
-                return self.publish_lease(out);
+                if !self.session.record_response(at, single_manager) {
+                    return self.publish_lease(out);
+                }
             }
             Input::ActionFinished { task, outcome } => self.handle_outcome(now, task, outcome),
             Input::Pulling { task } => {
@@ -197,6 +199,7 @@ impl Worker {
                 self.handle_refused_ports(now, generation, &refused);
             }
         }
+        self.update_ping_interval(now.mono);
         self.publish_lease(out);
         self.expire_deadlines(now);
         self.apply_desired_states(now);

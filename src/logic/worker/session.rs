@@ -17,8 +17,12 @@
 //!
 //! A start that is delayed until the lease expires is skipped
 //! ([`Action::Start`](super::io::Action)).
+//!
+//! **A metered worker** pings often enough for its shortest lease. Its last contact may be too old
+//! for a newly assigned task, which therefore waits for the response to the next ping.
 
 use skep_base::time::{Now, Span, Time};
+use skep_model::dispatcher::HEARTBEAT_MIN;
 use skep_model::lease::Lease;
 use skep_model::task::{LEASE, LEASE_GRACE_MAX};
 
@@ -31,6 +35,9 @@ pub(crate) const STARTUP_HOLD: Span = Span::from_secs(2);
 
 /// After this long without a session the worker restarts tasks by itself.
 pub(crate) const LOCAL_RESTART_DELAY: Span = Span::from_secs(5);
+
+/// How many times a metered worker pings before a lease would stop its task.
+const PINGS_PER_LEASE: u64 = 8;
 
 /// The session with the leader.
 #[derive(Debug)]
@@ -49,6 +56,9 @@ pub(super) struct Session {
     single_manager: bool,
     /// The lease last published to the shims by this run of the daemon.
     lease: Option<Expiry>,
+    ping_interval: Span,
+    /// When the ping interval was shortened, until the leader has responded to a later ping.
+    renewing_since: Option<Time>,
 }
 
 /// The time until which tasks with a short lease may run; `None` means no limit.
@@ -66,6 +76,8 @@ impl Session {
             has_reached_leader: false,
             single_manager,
             lease: None,
+            ping_interval: HEARTBEAT_MIN,
+            renewing_since: None,
         }
     }
 
@@ -100,13 +112,23 @@ impl Session {
         if self.open {
             self.open = false;
             self.lost_at = now;
+            self.renewing_since = None;
         }
     }
 
-    /// Records a response from the leader.
-    pub(super) fn record_response(&mut self, at: Time, single_manager: bool) {
+    /// Records a response from the leader. Returns whether tasks have waited for it.
+    pub(super) fn record_response(&mut self, at: Time, single_manager: bool) -> bool {
         self.last_contact = self.last_contact.max(at);
         (self.has_reached_leader, self.single_manager) = (true, single_manager);
+        self.renewing_since.take_if(|since| at >= *since).is_some()
+    }
+
+    /// Whether a task must wait for a newer response before its lease begins.
+    pub(super) fn awaits_renewal(&self, state: &TaskMachine) -> bool {
+        self.renewing_since.is_some()
+            && state.is_leased()
+            && state.host != HostState::Running
+            && state.current_action != Some(ActionKind::Start)
     }
 
     /// The time from which the worker restarts tasks itself; `None` during a session.
@@ -135,7 +157,8 @@ impl Session {
     fn stop_times(&self, state: &TaskMachine) -> Option<(Time, Time)> {
         let is_starting = state.current_action == Some(ActionKind::Start);
         let is_running = state.host == HostState::Running || is_starting;
-        let live = is_running || (state.assigned && !state.is_terminal());
+        let is_waiting = state.assigned && !state.is_terminal() && !self.awaits_renewal(state);
+        let live = is_running || is_waiting;
         let lease = self.lease_of(state).filter(|_| state.kill_deadline.is_none() && live)?;
         Some((self.last_contact + lease.stop_after(), self.last_contact + lease.kill_after()))
     }
@@ -158,6 +181,25 @@ impl Worker {
     /// Whether a leader has responded since the daemon started.
     pub(crate) const fn has_reached_leader(&self) -> bool {
         self.session.has_reached_leader
+    }
+
+    /// The interval at which this node's session must ping the leader.
+    #[must_use]
+    pub const fn ping_interval(&self) -> Span {
+        self.session.ping_interval
+    }
+
+    pub(super) fn update_ping_interval(&mut self, now: Time) {
+        let interval = self.mesh_records().ping_interval(self.config.node).map(|longest| {
+            let live = self.tasks.values().filter(|it| !(it.is_terminal() && it.is_cleaned_up()));
+            let leases = live.filter_map(|state| state.task.lease());
+            leases.map(|it| Span(it.stop_after().0 / PINGS_PER_LEASE)).fold(longest, Span::min)
+        });
+        let interval = interval.unwrap_or(HEARTBEAT_MIN).max(HEARTBEAT_MIN);
+        if interval < self.session.ping_interval && self.session.open {
+            self.session.renewing_since = Some(now);
+        }
+        self.session.ping_interval = interval;
     }
 
     /// Publishes the lease to the shims if any leased task exists.

@@ -152,6 +152,12 @@ impl Control {
         let mut delta = cx.routes.table().delta_from(&RouteTable::new());
         // An older release cannot decode this route. The daemon resends it after the takeover.
         delta.overlay_set.retain(|route| !matches!(route, OverlayRoute::FloatingIp(_)));
+        for route in &mut delta.overlay_set {
+            if let OverlayRoute::Relay(relay) = route {
+                // The same holds for this field.
+                relay.metered = Default::default();
+            }
+        }
         for change in changes(true, 0, cx.routes.version(), delta) {
             send(&Message::Change(change), &[])?;
         }

@@ -22,7 +22,7 @@ use skep_model::protocol::tunnel::ControlFrame;
 
 use super::connection::{State, Tunnel};
 use super::pool::OUTGOING_MAX;
-use super::{Peer, Tunnels};
+use super::{Peer, Tunnels, relay};
 use crate::context::Context;
 use crate::net::{liveness, socket};
 use crate::slab::Key;
@@ -87,7 +87,7 @@ impl Tunnels {
             self.health_check_at = Some(cx.now + HEALTH_INTERVAL_US);
             self.check_node(cx, node);
         }
-        let dead = self.tunnels.iter().filter(|(_, tunnel)| self.is_dead(tunnel, cx.now));
+        let dead = self.tunnels.iter().filter(|(_, tunnel)| self.is_dead(cx, tunnel));
         for key in dead.map(|(key, _)| key).collect::<Vec<_>>() {
             self.replace(cx, key);
         }
@@ -118,7 +118,9 @@ impl Tunnels {
             let tunnels = self.tunnels.iter().filter(|(_, tunnel)| tunnel.node == Some(node));
             tunnels.for_each(|(_, tunnel)| liveness::probe(tunnel.fd.as_fd()));
         }
-        if cx.now - health.last_received_at >= HEALTH_INTERVAL_US {
+        if cx.now - health.last_received_at
+            >= peer.metered_interval_us.unwrap_or(HEALTH_INTERVAL_US)
+        {
             health.quiet_since = Some(cx.now);
             self.ping(cx, node);
         }
@@ -137,7 +139,8 @@ impl Tunnels {
     }
 
     /// Whether an outgoing tunnel is dead, even if its node responds on others.
-    fn is_dead(&self, tunnel: &Tunnel, now: u64) -> bool {
+    fn is_dead(&self, cx: &Context, tunnel: &Tunnel) -> bool {
+        let now = cx.now;
         match tunnel.state {
             // This happens, for example, after this node's address has changed.
             State::Opening if tunnel.is_outgoing() => {
@@ -146,7 +149,8 @@ impl Tunnels {
             }
             // NAT can drop the mapping of one tunnel.
             State::Open if tunnel.path.is_some() => self.peer_of(tunnel).is_some_and(|peer| {
-                liveness::is_dead(tunnel.fd.as_fd(), now - peer.health.responsive_since)
+                let doubt_us = tunnel.node.map_or(0, |node| relay::metered_timeout_us(cx, node));
+                liveness::is_dead(tunnel.fd.as_fd(), now - peer.health.responsive_since, doubt_us)
             }),
             _ => false,
         }

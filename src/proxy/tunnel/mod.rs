@@ -114,6 +114,8 @@ struct Peer {
     certificate: Option<tls::Certificate>,
     /// The routes contain tasks on this node.
     has_tasks: bool,
+    /// The interval of its health pings, if it or this node is a metered worker.
+    metered_interval_us: Option<u64>,
     /// Idle outgoing tunnels, most recently used last.
     idle: Vec<Key>,
     /// Streams that wait for a tunnel.
@@ -139,7 +141,7 @@ struct Peer {
 impl Peer {
     /// Whether the pool keeps an idle tunnel to this node, for the next stream and for pings.
     const fn needs_spare(&self) -> bool {
-        self.has_tasks || self.busy > 0
+        (self.has_tasks && self.metered_interval_us.is_none()) || self.busy > 0
     }
 }
 

@@ -224,9 +224,17 @@ impl Tunnels {
 
     /// Updates the candidates and the relay's connections from the routes.
     pub(super) fn reconcile_relay(&mut self, cx: &Context) {
+        let mut newly_metered = Vec::new();
         for (node, peer) in &mut self.peers {
             peer.paths.update(relay::route(cx), *node, peer.address);
+            let interval = relay::metered_interval(cx, *node).map(|it| it.0);
+            if interval.is_some() && peer.metered_interval_us.is_none() {
+                newly_metered.push(*node);
+            }
+            peer.metered_interval_us = interval;
         }
+        // A spare tunnel has no idle timeout.
+        newly_metered.into_iter().for_each(|node| self.close_idle(cx, node));
         if let Some(credentials) = &self.credentials {
             self.relay.reconcile(cx, credentials);
         }
@@ -276,7 +284,12 @@ mod tests {
     fn lan_peer() -> (Paths, Path) {
         let lan_address = Some([192, 168, 1, 2].into());
         let outbound_only = vec![OutboundOnlyPeer { node: PEER, lan_address }];
-        let route = RelayRoute { role: RelayRole::Reachable, relays: vec![RELAY], outbound_only };
+        let route = RelayRoute {
+            role: RelayRole::Reachable,
+            relays: vec![RELAY],
+            outbound_only,
+            metered: Default::default(),
+        };
         let mut paths = Paths::default();
         paths.update(Some(&route), PEER, Some(([203, 0, 113, 1], PORT).into()));
         (paths, Path::Direct(([192, 168, 1, 2], PORT).into()))

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use super::volume_moves::{file, run};
 use super::{Cluster, address, upgrade};
@@ -248,6 +249,36 @@ fn a_worker_behind_nat_returns_to_a_restored_manager() {
     manager.ok(&[&restore[..], &["--detach", "--advertise-addr", &address(0)]].concat());
     wait_for_port(manager, 8001, "a");
     assert_eq!(task_id(manager, "a"), task);
+}
+
+#[test]
+fn a_worker_behind_nat_goes_quiet_with_a_long_heartbeat_and_still_works() {
+    let cluster = Cluster::swarm(&[]);
+    let (manager, home) = (&cluster.nodes[0], Home::new(&cluster, 1, 1));
+    let (worker, id) = (&home.nodes[0], join(manager, &home.nodes[0]));
+    worker.load_busybox("busybox:test");
+    manager.ok(&["network", "create", "back"]);
+    create(manager, "a", &id, 8001);
+    wait_for_port(manager, 8001, "a");
+    manager.ok(&["update", "--dispatcher-heartbeat", "60s"]);
+    // The silence outlasts the timeouts of a session and an uplink that ping at the usual rate.
+    let (mut sent, mut since) = (home.sent_bytes(), Instant::now());
+    manager.wait("the worker sends almost nothing", || {
+        if home.sent_bytes() > sent + 1_000 {
+            (sent, since) = (home.sent_bytes(), Instant::now());
+        }
+        (since.elapsed() > Duration::from_secs(11)).then_some(())
+    });
+    assert_eq!(manager.ok(&["node", "inspect", "-f", "{{.Status.State}}", &id]), "ready");
+    wait_for_port(manager, 8001, "a");
+
+    // The worker's last ping is older than this task's lease.
+    let line = format!(
+        "service create -d --no-resolve-image --name leased --on-disconnect stop \
+         --restart-condition none --constraint node.id=={id} busybox:test sleep 999"
+    );
+    manager.ok(&Vec::from_iter(line.split_whitespace()));
+    manager.wait_running("leased", 1);
 }
 
 #[test]

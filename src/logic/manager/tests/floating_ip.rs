@@ -25,6 +25,7 @@ fn update() -> Update {
         node: NodeId::new(1),
         address: SUBNET.base.into(),
         access: NodeAccess::default(),
+        ping_interval: None,
     };
     let put = vec![node, MeshRecord::FloatingIp(record)];
     Update { removed: vec![RecordKey::FloatingIp(())], put, ..Update::default() }

@@ -125,6 +125,8 @@ calls! {
             kinds::PEER_PART,
             kinds::PEER_REPORT,
             kinds::PEER_PING,
+            kinds::PEER_PING_INTERVAL,
+            kinds::PEER_LOAD,
             kinds::PEER_RESTARTING,
             kinds::PEER_SHUTTING_DOWN,
         ],

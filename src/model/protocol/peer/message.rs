@@ -6,6 +6,7 @@ use skep_base::collections::BTreeSet;
 use skep_base::encoding::wire;
 use skep_base::encoding::wire::{Frame, Kind, WireError};
 use skep_base::id::TaskId;
+use skep_base::time::Span;
 
 use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
@@ -138,6 +139,10 @@ messages! {
         Ping(u64) = PEER_PING(267), SMALL_BYTES_MAX;
         /// The response to a `Ping`.
         Pong(u64) = PEER_PONG(268), SMALL_BYTES_MAX;
+        /// The time until each of the caller's next pings. Only a metered worker sends it.
+        PingInterval(Span) = PEER_PING_INTERVAL(400), SMALL_BYTES_MAX;
+        /// The text of a metered worker's `NodeLoad`, which other nodes gossip.
+        Load(String) = PEER_LOAD(401), JOIN_BYTES_MAX;
         /// The leader of a restored cluster, in this epoch, requests the node's tasks.
         LocalStateRequest(u64) = PEER_LOCAL_STATE_REQUEST(340), SMALL_BYTES_MAX;
         /// Asks a manager to connect to the caller, which advertises this `host:port`.

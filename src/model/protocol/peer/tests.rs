@@ -159,6 +159,19 @@ fn reachability_probes_have_golden_bytes() {
 }
 
 #[test]
+fn the_messages_of_metered_workers_have_golden_bytes() {
+    let interval = Message::PingInterval(skep_base::time::Span(300));
+    for (message, expected) in [
+        (interval, [144, 1, 1, 0, 2, 0, 0, 0, 172, 2]),
+        (Message::Load("7".to_owned()), [145, 1, 1, 0, 2, 0, 0, 0, 1, b'7']),
+    ] {
+        let mut bytes = Vec::new();
+        message.encode_into(13, &mut bytes).unwrap();
+        assert_eq!(bytes, expected);
+    }
+}
+
+#[test]
 fn image_use_queries_have_golden_bytes() {
     use crate::image::collection::{ImageNames, ImageUses};
     let [id, root] = [1, 2].map(|byte| crate::image::digest::Digest([byte; 32]));

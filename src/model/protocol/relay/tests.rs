@@ -31,7 +31,12 @@ fn route_changes() -> [Message; 3] {
             OutboundOnlyPeer { node: NodeId::new(2), lan_address: None },
             OutboundOnlyPeer { node: NodeId::new(3), lan_address: Some([192, 168, 1, 8].into()) },
         ];
-        let route = RelayRoute { role, relays: vec![NodeId::new(1)], outbound_only };
+        let route = RelayRoute {
+            role,
+            relays: vec![NodeId::new(1)],
+            outbound_only,
+            metered: Default::default(),
+        };
         Message::Change(Change {
             full: false,
             base: 1,

@@ -17,8 +17,8 @@ use skep_base::id::{NodeId, TaskId};
 pub use self::direct::{DirectRoutes, DirectState};
 pub use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name};
 pub use self::overlay::{
-    FloatingIpRoute, ISOLATED_TASKS_NAME, OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole,
-    RelayRoute,
+    FloatingIpRoute, ISOLATED_TASKS_NAME, MeteredWorkers, OutboundOnlyPeer, OverlayKey,
+    OverlayRoute, RelayRole, RelayRoute,
 };
 use crate::service::{Protocol, PublishMode};
 

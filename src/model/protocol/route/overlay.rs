@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use serde::{Deserialize, Serialize};
 use skep_base::encoding::schema::Since;
 use skep_base::id::{NetworkId, NodeId, TaskId};
+use skep_base::time::Span;
 
 use super::{BACKENDS_MAX, Backend, RouteError};
 
@@ -112,6 +113,25 @@ pub struct RelayRoute {
     pub relays: Vec<NodeId>,
     /// The other outbound-only workers. The [`OverlayRoute::Peer`] of each has its router's address.
     pub outbound_only: Vec<OutboundOnlyPeer>,
+    #[serde(with = "Since::<13>")]
+    pub metered: MeteredWorkers,
+}
+
+/// The ping intervals of the workers whose traffic costs money ([`crate::dispatcher`]).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeteredWorkers {
+    /// Set if this node is one of them.
+    pub own: Option<Span>,
+    pub peers: Vec<(NodeId, Span)>,
+}
+
+impl MeteredWorkers {
+    /// The interval of the pings between this node and `peer`, if either is metered.
+    #[must_use]
+    pub fn ping_interval(&self, peer: NodeId) -> Option<Span> {
+        let of_peer = || self.peers.iter().find(|(node, _)| *node == peer);
+        self.own.or_else(|| of_peer().map(|(_, interval)| *interval))
+    }
 }
 
 /// This node's part in relaying.

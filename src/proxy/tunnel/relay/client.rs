@@ -9,14 +9,17 @@ use skep_model::protocol::relay::{DIAL_BACK_PREFIX, Frame, Service, TARGET_TIMEO
 use skep_model::protocol::route::RelayRole;
 
 use super::connection::Connection;
-use super::{Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, peer_address, route};
+use super::{
+    Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, metered_interval, metered_timeout_us,
+    peer_address, route,
+};
 use crate::context::Context;
 use crate::net::socket;
 use crate::slab::Key;
 use crate::tunnel::credentials::TunnelCredentials;
 use crate::tunnel::paths::Path;
 
-/// Interval of the pings that keep an uplink's NAT mapping alive.
+/// Interval of the pings that keep an uplink's NAT mapping alive, unless the worker is metered.
 const PING_INTERVAL_US: u64 = 2_000_000;
 
 /// A worker redials an uplink on which it has received nothing for this long.
@@ -106,7 +109,7 @@ impl Relay {
     ) -> io::Result<()> {
         let Some(connection) = self.connections.get_mut(key) else { return Ok(()) };
         if let Purpose::Uplink { relay, accepted: true } = connection.purpose {
-            connection.deadline = cx.now + UPLINK_TIMEOUT_US;
+            connection.deadline = cx.now + UPLINK_TIMEOUT_US.max(metered_timeout_us(cx, relay));
             if let Frame::DialBack(token, service) = frame {
                 self.dial_back(cx, relay, token, service);
             } else if let Some(redial) = self.redials.get_mut(&relay) {
@@ -125,7 +128,7 @@ impl Relay {
                 log::info!("connected to relay {relay}");
                 connection.purpose = Purpose::Uplink { relay, accepted: true };
                 connection.accepted_at = Some(cx.now);
-                connection.deadline = cx.now + UPLINK_TIMEOUT_US;
+                connection.deadline = cx.now + UPLINK_TIMEOUT_US.max(metered_timeout_us(cx, relay));
                 connection.ping_at = Some(cx.now + PING_INTERVAL_US);
                 self.wake_at(cx.now + PING_INTERVAL_US);
                 self.events.push_back(RelayEvent::UplinkOpened(relay));
@@ -146,7 +149,8 @@ impl Relay {
         let Some(connection) = self.connections.get_mut(key) else { return };
         let Some(mut at) = connection.ping_at else { return };
         if at <= cx.now {
-            at = *connection.ping_at.insert(cx.now + PING_INTERVAL_US);
+            let metered = connection.purpose.node().and_then(|relay| metered_interval(cx, relay));
+            at = *connection.ping_at.insert(cx.now + metered.map_or(PING_INTERVAL_US, |it| it.0));
             if connection.send(Frame::Ping).is_err() {
                 return self.close(cx, key);
             }

@@ -29,6 +29,8 @@ use std::os::fd::OwnedFd;
 use nix::sys::epoll::EpollFlags;
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
+use skep_base::time::Span;
+use skep_model::dispatcher::ping_timeout;
 use skep_model::protocol::relay::{RelayRefusal, Service, Token};
 use skep_model::protocol::route::{OverlayKey, OverlayRoute, RelayRole, RelayRoute};
 
@@ -119,6 +121,16 @@ pub(super) fn route(cx: &Context) -> Option<&RelayRoute> {
         OverlayRoute::Relay(route) => Some(route),
         _ => None,
     }
+}
+
+/// The interval of the pings between this node and `peer`, if either is a metered worker.
+pub(super) fn metered_interval(cx: &Context, peer: NodeId) -> Option<Span> {
+    route(cx)?.metered.ping_interval(peer)
+}
+
+/// How long a connection with `peer` may be silent if either end is metered. Otherwise 0.
+pub(super) fn metered_timeout_us(cx: &Context, peer: NodeId) -> u64 {
+    metered_interval(cx, peer).map_or(0, |interval| ping_timeout(interval).0)
 }
 
 /// Whether this node accepts uplinks and requests.
@@ -295,7 +307,7 @@ impl Relay {
         if self.splices.next_deadline().is_some_and(|at| at <= cx.now) {
             let uplinks = (self.connections.iter())
                 .filter_map(|(_, it)| Some((it.purpose.node()?, it.accepted_at?)));
-            self.splices.scan(cx.now, &uplinks.collect());
+            self.splices.scan(cx, &uplinks.collect());
         }
         if self.timer_at.take_if(|deadline| *deadline <= cx.now).is_none() {
             return;

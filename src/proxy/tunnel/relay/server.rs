@@ -14,7 +14,10 @@ use skep_model::protocol::relay::{
 
 use super::connection::{Connection, unless_blocked};
 use super::splice::Splices;
-use super::{CONNECTIONS_MAX, Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, peer_address, route};
+use super::{
+    CONNECTIONS_MAX, Purpose, Relay, RelayEvent, SETUP_TIMEOUT_US, metered_timeout_us,
+    peer_address, route,
+};
 use crate::context::Context;
 use crate::net::socket;
 use crate::slab::Key;
@@ -96,8 +99,9 @@ impl Relay {
         let Some(connection) = self.connections.get_mut(key) else { return Ok(()) };
         match connection.purpose {
             Purpose::Unauthenticated => {}
-            Purpose::WorkerUplink { .. } => {
-                connection.deadline = cx.now + UPLINK_TIMEOUT_US;
+            Purpose::WorkerUplink { worker } => {
+                connection.deadline =
+                    cx.now + UPLINK_TIMEOUT_US.max(metered_timeout_us(cx, worker));
                 return if frame == Frame::Ping { connection.send(frame) } else { Ok(()) };
             }
             _ => return Err(io::Error::other("unexpected frame before the response")),

@@ -125,11 +125,13 @@ impl Splices {
 
     /// Resets the splices with a dead socket. `uplinks` has the time at which the current uplink of
     /// each node was accepted.
-    pub(super) fn scan(&mut self, now: u64, uplinks: &BTreeMap<NodeId, u64>) {
+    pub(super) fn scan(&mut self, cx: &Context, uplinks: &BTreeMap<NodeId, u64>) {
+        let now = cx.now;
         self.scan_at = Some(now + SCAN_INTERVAL_US);
         self.close_where(|splice| {
             splice.sockets.iter().zip(splice.nodes).any(|(socket, node)| {
-                liveness::is_dead(socket.as_fd(), uplinks.get(&node).map_or(0, |at| now - at))
+                let reachable_us = uplinks.get(&node).map_or(0, |at| now - at);
+                liveness::is_dead(socket.as_fd(), reachable_us, super::metered_timeout_us(cx, node))
             })
         });
     }

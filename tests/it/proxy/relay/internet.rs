@@ -240,7 +240,12 @@ impl Internet {
             Worker => RelayRole::Reachable,
             Home(_) => RelayRole::OutboundOnly { rpc_address: (this.ip, RPC_PORT).into() },
         };
-        let mut route = RelayRoute { role, relays: Vec::new(), outbound_only: Vec::new() };
+        let mut route = RelayRoute {
+            role,
+            relays: Vec::new(),
+            outbound_only: Vec::new(),
+            metered: Default::default(),
+        };
         for other in self.nodes.iter().filter(|other| other.id != this.id) {
             let lan_address = (other.site == this.site).then_some(other.ip.into());
             match other.site {
