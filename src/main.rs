@@ -189,7 +189,7 @@ fn start_daemon(options: &StartOptions) -> Result<(), String> {
 
 /// `advertise` is `None` for a join, where the addresses may only become available later.
 fn check_addresses(advertise: Option<&str>, listen: &str) -> Result<(), CodedError> {
-    if advertise.is_none() && address::interface_without_address(listen).is_some() {
+    if advertise.is_none() && address::missing_interface(listen).is_some() {
         return Ok(());
     }
     // The daemon resolves a `.local` name.

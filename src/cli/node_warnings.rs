@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
 use skep_model::engine::diagnosis::{
-    KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, NodeWarnings, Warning,
+    KIND_DATA_ROOT, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, KIND_STORAGE,
+    NodeWarnings, Warning,
 };
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
@@ -118,6 +119,30 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
     findings.iter().try_for_each(|it| ctx.print_error(&it.as_warning()))
 }
 
+/// Fails if one of these nodes could not start a task again. A command calls it before it stops
+/// services there. `remedy` is the way to do without the stop.
+pub(super) fn check_can_restart<'a>(
+    client: &Client,
+    nodes: impl IntoIterator<Item = &'a str>,
+    remedy: Problem,
+) -> Result<(), CliError> {
+    for id in BTreeSet::from_iter(nodes) {
+        let response = fetch(&client.on_node(id), TIMEOUT_SECS).unwrap_or_default();
+        let Some(warning) = response.warnings.iter().find(|it| it.kind == KIND_DATA_ROOT) else {
+            continue;
+        };
+        let node: Node = client.get(&format!("/nodes/{id}"))?;
+        let mut problem = remedy;
+        problem.cause = sanitize(&format!(
+            "nothing was stopped, because on node {}, {}",
+            node.description.hostname,
+            warning.details.of(&warning.text).cause
+        ));
+        return Err(plain(problem));
+    }
+    Ok(())
+}
+
 /// Prints the advice for a node that has just entered a swarm.
 pub(super) fn report_setup(ctx: &mut Context) -> Result<(), CliError> {
     let response = ctx.client.get_within("/skep/warnings?setup=1", SETUP_TIMEOUT_SECS);
@@ -200,8 +225,8 @@ fn try_collect(
     let kinds = |id: &str| -> Vec<&str> {
         let local = || tasks.iter().filter(|task| task.node_id == id);
         let has_limit = limits_any_node || local().any(|task| limits_memory(&task.spec));
-        let network = local().next().map(|_| KIND_NETWORK);
-        network.into_iter().chain(has_limit.then_some(KIND_MEMORY_LIMIT)).collect()
+        let of_any_task = local().next().map(|_| [KIND_NETWORK, KIND_DATA_ROOT, KIND_STORAGE]);
+        of_any_task.into_iter().flatten().chain(has_limit.then_some(KIND_MEMORY_LIMIT)).collect()
     };
     let all: Vec<Node> = client.get_within("/nodes", timeout_secs)?;
     let names: Vec<_> =
@@ -221,6 +246,10 @@ fn try_collect(
     let mut by_text: BTreeMap<String, (Warning, Vec<&str>, Vec<String>)> = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
         for (text, warning) in relevant(response, &ports, &kinds(&node.id)) {
+            let is_about = |service: &Service| service.spec.name == warning.service;
+            if !warning.service.is_empty() && !services.iter().any(is_about) {
+                continue;
+            }
             let is_closed = |service: &&Service| {
                 ingress_ports(service).contains(&warning.port)
                     && tasks.iter().any(|it| it.service_id == service.id && it.node_id == node.id)

@@ -9,13 +9,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
+use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId};
-use skep_base::sync::RwLock;
+use skep_base::sync::{Mutex, RwLock};
 use skep_host::data::DataStore;
 use skep_host::runtime::Runtime;
 use skep_logic::command::CommandError;
 use skep_logic::node::{BUSY, COMMAND_TIMEOUT_SECS, LEADERLESS_TIMEOUT};
 use skep_logic::worker::io::RefusedPort;
+use skep_model::problem::Problem;
 
 use super::error::{RequestError, Responder};
 use super::event::Event;
@@ -23,6 +25,9 @@ use super::executor::ExecutorEvent;
 use super::host::Host;
 use super::requests::Request;
 use super::rpc::RpcClient;
+
+/// How long a clone is reported after its last attempt. It tries at least every 10 s.
+const CLONE_REPORT_TIME: Duration = Duration::from_secs(25);
 
 /// The API's handle to the daemon. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -41,6 +46,8 @@ pub(crate) struct Shared {
     pub(super) refused_ports: RwLock<Vec<RefusedPort>>,
     /// Why the leader rejects this node's session.
     pub(super) session_rejection: RwLock<Option<String>>,
+    /// The nodes of which this leader has refused a clone, and when it last did.
+    clones: Mutex<BTreeMap<NodeId, (Instant, Problem)>>,
     /// Since when this node's manager has known no leader.
     leaderless_since: RwLock<Option<Instant>>,
 }
@@ -53,6 +60,7 @@ impl Shared {
             swarm: RwLock::new((SwarmState::Inactive, None)),
             refused_ports: RwLock::default(),
             session_rejection: RwLock::default(),
+            clones: Mutex::default(),
             leaderless_since: RwLock::default(),
         }
     }
@@ -62,6 +70,7 @@ impl Shared {
         self.set_leaderless(false);
         if state == SwarmState::Inactive {
             self.set_session_rejection(None);
+            self.host.outage.end();
         }
         *self.swarm.write() = (state, rpc);
     }
@@ -87,6 +96,17 @@ impl Shared {
         if let ExecutorEvent::RoutesApplied { refused, .. } = event {
             self.refused_ports.write().clone_from(refused);
         }
+    }
+
+    pub(crate) fn record_clone(&self, node: NodeId, problem: Problem) {
+        self.clones.lock().insert(node, (Instant::now(), problem));
+    }
+
+    /// The clones that still try to open a session.
+    pub(super) fn clones(&self) -> Vec<Problem> {
+        let mut clones = self.clones.lock();
+        clones.retain(|_, (at, _)| at.elapsed() < CLONE_REPORT_TIME);
+        clones.values().map(|(_, problem)| problem.clone()).collect()
     }
 
     /// Records or clears the reason why the session was rejected.

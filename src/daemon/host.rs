@@ -9,6 +9,7 @@ use skep_base::io_error::if_exists;
 use skep_base::sync::Mutex;
 use skep_host::cgroup_home;
 use skep_host::data::DataStore;
+use skep_host::data::defect::Defect;
 use skep_host::dataplane::DataplaneConfig;
 use skep_host::images::{ImageStore, RegistryConfig};
 use skep_host::net::{Net, NetConfig};
@@ -28,6 +29,7 @@ use super::event_log::EventLog;
 use super::images::Fetcher;
 use super::node_info::{self, HostInfo};
 use super::options::Options;
+use super::rpc::Outage;
 use super::storage::identity::Identity;
 use super::storage::mesh_cache::MeshCache;
 use super::storage::node_files;
@@ -58,6 +60,7 @@ pub(crate) struct Host {
     pub(crate) proxy_config: DataplaneConfig,
     /// Is set once a worker has started.
     pub(crate) rebind: Mutex<Option<Rebind>>,
+    pub(crate) outage: Arc<Outage>,
     pub(crate) clock: Clock,
     pub(crate) event_log: Arc<EventLog>,
     /// Whether this process found an identity at startup or created one, and so owns the swarm
@@ -78,6 +81,9 @@ impl Host {
         }
         arm_failpoint(options)?;
         let (data, exec) = prepare_roots(options)?;
+        if let Some(defect) = Defect::of_data_root(data.path()) {
+            log::warn!("{}", defect.in_data_root(data.path()));
+        }
         // Lock before touching their contents, since another daemon's containers may depend on
         // both.
         let lock = |what, path| {
@@ -119,6 +125,7 @@ impl Host {
         Ok(Self {
             info,
             rebind: Mutex::default(),
+            outage: Arc::default(),
             config_warnings: config.warnings.clone(),
             fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
             images,

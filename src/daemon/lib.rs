@@ -34,6 +34,7 @@
 extern crate skep_base;
 
 pub mod config;
+mod defects;
 mod discovery;
 pub mod engine;
 pub mod error;

@@ -16,6 +16,7 @@ use skep_logic::manager::wire::DESCRIPTION_BYTES_MAX;
 use skep_model::node::{DEVICES_MAX, NodeDescription, Platform};
 use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 use skep_os::device_events::is_host_device;
+use skep_os::hostname;
 
 use crate::options::Options;
 
@@ -62,13 +63,12 @@ const PATH_HEAD_BYTES: usize = 2;
 
 /// Reads the host information at startup.
 pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
-    let (kernel, hostname, machine) = match uname() {
+    let (kernel, machine) = match uname() {
         Ok(names) => (
             names.release().to_string_lossy().into_owned(),
-            names.nodename().to_string_lossy().into_owned(),
             names.machine().to_string_lossy().into_owned(),
         ),
-        Err(_) => (String::new(), "localhost".to_owned(), std::env::consts::ARCH.to_owned()),
+        Err(_) => (String::new(), std::env::consts::ARCH.to_owned()),
     };
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let memory = sysinfo().map_or(0, |info| info.ram_total());
@@ -83,7 +83,7 @@ pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
     HostInfo {
         unsupported_limits: missing.chain((!cgroups.has_swap()).then_some("swap")).collect(),
         description: NodeDescription {
-            hostname,
+            hostname: hostname::read(),
             platform: platform(&machine),
             nano_cpus: u64::try_from(cpus).unwrap_or(1).saturating_mul(1_000_000_000),
             memory_bytes: memory,
@@ -113,7 +113,7 @@ pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
     }
 }
 
-/// The node's description with its current routes, devices and volumes.
+/// The node's description with its current name, routes, devices and volumes.
 pub(super) fn current_description(
     description: &NodeDescription,
     data_store: &DataStore,
@@ -142,7 +142,8 @@ pub(super) fn cached_description(
         bytes += encoded_bytes(it) + size_of_val(&it.inode);
         bytes <= VOLUMES_BYTES_MAX
     });
-    NodeDescription { routes, devices, volumes, binds, removed_copies, ..base.clone() }
+    let hostname = hostname::read();
+    NodeDescription { hostname, routes, devices, volumes, binds, removed_copies, ..base.clone() }
 }
 
 fn encoded_bytes(volume: &NodeVolume) -> usize {

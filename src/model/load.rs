@@ -1,8 +1,8 @@
 //! A node's memory and disk usage, which it shares by gossip and which is never stored.
 //!
-//! The text has words separated by spaces: the total and the available memory, `1` or `0` for a full
-//! disk, and then `SERVICE:LARGEST:SETTLED:STARTING` for each service. Sizes are in MiB. A reader
-//! ignores the words and fields that a later release appends.
+//! The text has words separated by spaces: the total and the available memory, the number of the
+//! [`DiskState`], and then `SERVICE:LARGEST:SETTLED:STARTING` for each service. Sizes are in MiB. A
+//! reader ignores the words and fields that a later release appends.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,9 +21,19 @@ pub struct NodeLoad {
     pub total_mib: u32,
     /// The memory that new tasks can use without swapping.
     pub available_mib: u32,
-    /// The data root has too little space to prepare a task.
-    pub is_disk_full: bool,
+    pub disk: DiskState,
     pub services: BTreeMap<ServiceId, ServiceLoad>,
+}
+
+/// The state of a node's data root. A reader takes a number that it does not know for `Full`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DiskState {
+    #[default]
+    Usable = 0,
+    /// It has too little space to prepare a task.
+    Full = 1,
+    /// It is read-only or on an overlay.
+    Unusable = 2,
 }
 
 /// The memory that a service's tasks use on one node.
@@ -57,7 +67,7 @@ impl NodeLoad {
                     && is_near(it.starting_mib, load.starting_mib)
             })
         };
-        self.is_disk_full == other.is_disk_full
+        self.disk == other.disk
             && is_near(self.available_mib, other.available_mib)
             && self.services.len() == other.services.len()
             && self.services.iter().all(is_similar)
@@ -66,7 +76,7 @@ impl NodeLoad {
 
 impl fmt::Display for NodeLoad {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", self.total_mib, self.available_mib, u8::from(self.is_disk_full))?;
+        write!(f, "{} {} {}", self.total_mib, self.available_mib, self.disk as u8)?;
         self.services.iter().try_for_each(|(id, it)| {
             write!(f, " {id}:{}:{}:{}", it.largest_mib, it.settled, it.starting_mib)
         })
@@ -83,9 +93,14 @@ impl FromStr for NodeLoad {
     fn from_str(text: &str) -> Result<Self, InvalidLoad> {
         let mut words = text.split(' ');
         let mut number = || words.next().and_then(|it| it.parse::<u32>().ok()).ok_or(InvalidLoad);
-        let (total_mib, available_mib, is_disk_full) = (number()?, number()?, number()? != 0);
+        let (total_mib, available_mib) = (number()?, number()?);
+        let disk = match number()? {
+            0 => DiskState::Usable,
+            2 => DiskState::Unusable,
+            _ => DiskState::Full,
+        };
         let services = words.filter_map(parse_service).take(SERVICES_MAX).collect();
-        Ok(Self { total_mib, available_mib, is_disk_full, services })
+        Ok(Self { total_mib, available_mib, disk, services })
     }
 }
 
@@ -121,10 +136,14 @@ mod tests {
     fn the_text_is_stable_and_can_be_extended() {
         let service = ServiceLoad { largest_mib: 80, settled: 2, starting_mib: 5 };
         let services = [(ServiceId::new(35), service)].into();
-        let load = NodeLoad { total_mib: 1_000, available_mib: 250, is_disk_full: true, services };
+        let load =
+            NodeLoad { total_mib: 1_000, available_mib: 250, disk: DiskState::Full, services };
         let text = "1000 250 1 000000000000000000000000z:80:2:5";
         assert_eq!((load.to_string().as_str(), load.used_tenths()), (text, 7));
         assert_eq!(format!("{text}:9 later=1").parse(), Ok(load));
+        for (text, disk) in [("1 1 2", DiskState::Unusable), ("1 1 9", DiskState::Full)] {
+            assert_eq!(text.parse::<NodeLoad>().unwrap().disk, disk);
+        }
         for text in ["", "1000 250", "1000 -1 0"] {
             assert_eq!(text.parse::<NodeLoad>(), Err(InvalidLoad), "{text}");
         }

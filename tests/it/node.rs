@@ -397,6 +397,9 @@ impl Node {
     }
 }
 
+/// The directories of a node on which a test may mount a file system.
+const TEST_MOUNTS: [&str; 3] = ["data", "disk", "layers"];
+
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -409,10 +412,11 @@ impl Drop for Node {
             self.leave();
         }
         self.kill_daemon();
-        if let Err(err) = nix::mount::umount(&self.data_root())
-            && err != nix::errno::Errno::EINVAL
-        {
-            eprintln!("umount {}: {err}", self.data_root().display());
+        for point in TEST_MOUNTS.map(|name| self.dir.join(name)) {
+            match nix::mount::umount(&point) {
+                Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
+                Err(err) => eprintln!("umount {}: {err}", point.display()),
+            }
         }
         let mut leftovers = kill_leftovers(&self.dir);
         let tables = self.command("nft").args(["list", "tables"]).output();

@@ -33,7 +33,7 @@ pub(super) fn list(api: &Api) -> Result<Reply, ApiError> {
     let mut tasks = convert::task::tasks(view.tasks.iter(), &view);
     api.pull_progress.annotate(engine, &view, &mut tasks);
     Ok(Reply::json(&LocalTasks {
-        hostname: engine.host_info().description.hostname.clone(),
+        hostname: engine.hostname(),
         services: view.tasks.iter().map(service).collect(),
         tasks,
     }))

@@ -52,13 +52,20 @@ pub(super) fn join(
     let body: json::JoinRequest = http_request.json()?;
     check_data_path(&body.data_path_addr, &body.advertise_addr, 0)?;
     let availability = convert::node::availability(&body.availability)?;
-    engine.join(JoinRequest {
+    let joined = engine.join(JoinRequest {
         managers: body.remote_addrs,
-        token: body.join_token,
+        token: body.join_token.clone(),
         advertise: body.advertise_addr,
         listen: body.listen_addr,
         availability,
-    })?;
+    });
+    // Checked afterwards, because a daemon that is starting answers the join only once it has read
+    // its state.
+    if joined.is_err() && http_request.query.flag("ifAbsent") && engine.is_member(&body.join_token)
+    {
+        return Ok(Reply::json(&serde_json::json!({"AlreadyJoined": true})));
+    }
+    joined?;
     Ok(Reply::empty(200))
 }
 

@@ -106,6 +106,7 @@ pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError
     if engine.applies_apparmor() {
         info.security_options.insert(0, "name=apparmor".to_owned());
     }
+    info.name = engine.hostname();
     info.debug = log::max_level() >= log::LevelFilter::Debug;
     info.images = engine.images().list().len() as u64;
     if !query.flag("skipNodeWarnings") {
@@ -160,7 +161,6 @@ fn base_info(host: &HostInfo) -> Info {
         official: true,
     };
     Info {
-        name: description.hostname.clone(),
         driver: "overlayfs".to_owned(),
         plugins: Plugins {
             volume: strings(convert::node::VOLUME_DRIVERS),

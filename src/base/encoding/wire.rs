@@ -90,6 +90,8 @@ impl Kind {
     pub const HOST_SUBNETS: Self = Self(78);
     /// The interface that `--listen-addr` has named.
     pub const LISTEN_INTERFACE: Self = Self(79);
+    /// The token's root and the host names with which a node has joined.
+    pub const JOIN: Self = Self(120);
     /// The mapping from names to images.
     pub const IMAGE_NAMES: Self = Self(80);
     /// An unpacked layer.

@@ -2,16 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use skep_model::engine::diagnosis::{KIND_NO_MANAGER, KIND_STORAGE, Warning};
 use skep_model::engine::system::Info;
 use skep_model::error_code::ErrorCode;
 use skep_model::host_network::IPV4_CHECK;
 
 use crate::args::host::{Check, Uninstall};
+use crate::client::Client;
 use crate::context::{Context, confirm};
 use crate::defaults::DATA_ROOT_DEFAULT;
 use crate::error::{CliError, plain};
 use crate::hooks::{CheckResult, Hooks};
+use crate::node_warnings;
 use crate::output::table::align;
+
+const WARNINGS_TIMEOUT_SECS: u64 = 10;
 
 /// Checks this host against skep's requirements and prints the results.
 pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
@@ -23,13 +28,34 @@ pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<()
     let root = data_root(args.data_root.as_deref().or(daemon_root.as_deref()), hooks)
         .unwrap_or_else(|_| DATA_ROOT_DEFAULT.into());
     let results = (hooks.check_host)(&root, with_ports);
-    let results = results.map_err(plain)?;
+    let mut results = results.map_err(plain)?;
+    if !with_ports {
+        results.extend(daemon_results(&ctx.client));
+    }
     ctx.print(&format_results(results.iter()))?;
     if results.iter().any(|it| it.verdict == CheckResult::MISSING) {
         Err(CliError::Reported)
     } else {
         Ok(())
     }
+}
+
+/// What only the running daemon knows: lost managers, and data that services cannot keep.
+fn daemon_results(client: &Client) -> Vec<CheckResult> {
+    let response = node_warnings::fetch(client, WARNINGS_TIMEOUT_SECS).unwrap_or_default();
+    let result = |warning: Warning| {
+        let name = match warning.kind.as_str() {
+            KIND_NO_MANAGER => "managers",
+            KIND_STORAGE if !warning.service.is_empty() => "service data",
+            _ => return None,
+        };
+        Some(CheckResult {
+            name: name.to_owned(),
+            verdict: CheckResult::WARNING,
+            detail: warning.text,
+        })
+    };
+    response.warnings.into_iter().filter_map(result).collect()
 }
 
 /// Reports unmet requirements before a daemon is started.

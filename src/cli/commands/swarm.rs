@@ -191,9 +191,14 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         availability: args.availability.unwrap_or_default(),
         ..JoinRequest::default()
     };
+    let path = if args.retry { "/swarm/join?ifAbsent=1" } else { "/swarm/join" };
     let mut last_error = None;
     loop {
-        match ctx.client.post("/swarm/join", &request) {
+        match ctx.client.post(path, &request) {
+            // A join has no response body.
+            Ok(body) if !body.is_empty() => {
+                return ctx.print_line("This node is already part of that swarm.");
+            }
             Ok(_) => break,
             // Only transient errors are retried.
             Err(error @ CliError::Daemon { status: 503, .. })

@@ -11,8 +11,9 @@ use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_host::usage::memory;
 use skep_logic::worker::Worker;
-use skep_model::load::{NodeLoad, SERVICES_MAX, ServiceLoad};
+use skep_model::load::{DiskState, NodeLoad, SERVICES_MAX, ServiceLoad};
 
+use crate::defects;
 use crate::host::Host;
 use crate::sink::Sink;
 
@@ -98,12 +99,14 @@ fn measure(host: &Host, tasks: &[(TaskId, ServiceId, Span)]) -> NodeLoad {
     let size = |id| mebibytes(memory::of_task(cgroups, id)).saturating_add(TASK_OVERHEAD_MIB);
     let services = summarize(tasks.iter().map(|(id, service, age)| (*service, size(*id), *age)));
     let (total, available) = memory::of_node(cgroups);
-    NodeLoad {
-        total_mib: mebibytes(total),
-        available_mib: mebibytes(available),
-        is_disk_full: host.images.is_out_of_space(),
-        services,
-    }
+    let disk = if defects::blocking(host.data.path()).is_some() {
+        DiskState::Unusable
+    } else if host.images.is_out_of_space() {
+        DiskState::Full
+    } else {
+        DiskState::Usable
+    };
+    NodeLoad { total_mib: mebibytes(total), available_mib: mebibytes(available), disk, services }
 }
 
 fn mebibytes(bytes: u64) -> u32 {

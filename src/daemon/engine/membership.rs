@@ -47,6 +47,11 @@ pub trait Membership {
     /// If the node is already in a cluster, or no manager admits it.
     fn join(&self, request: JoinRequest) -> Result<Role, RequestError>;
 
+    /// Whether this node is in the cluster of this join token, and that cluster does not refuse it.
+    fn is_member(&self, _token: &str) -> bool {
+        false
+    }
+
     /// Unlocks this manager.
     ///
     /// # Errors
@@ -85,6 +90,12 @@ impl Membership for Handle {
         request.advertise = mdns::resolve_advertise_address(&request.advertise)
             .map_err(|reason| RequestError::Join(reason.into()))?;
         self.send_request(|reply_tx| Request::Join { request, reply_tx })
+    }
+
+    fn is_member(&self, token: &str) -> bool {
+        self.swarm() != SwarmState::Inactive
+            && self.shared.session_rejection.read().is_none()
+            && self.shared.host.is_own_token(token)
     }
 
     fn unlock(&self, key: UnlockKey) -> Result<(), RequestError> {

@@ -12,8 +12,8 @@ use skep_host::{floating_ip, usage};
 use skep_logic::image_gc;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::engine::diagnosis::{
-    KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_OTHER, KIND_OUTDATED_COPY,
-    KIND_PORT, KIND_STALLED, Warning,
+    KIND_CLONE, KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_NO_MANAGER,
+    KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_STALLED, Warning,
 };
 use skep_model::engine::usage::Usage;
 use skep_model::problem::Problem;
@@ -24,10 +24,12 @@ pub use skep_os::time_zone::zone_rule;
 use super::containers::LocalContainers;
 use super::diagnosis::Diagnosis;
 use super::images::Images;
+use super::membership::Membership;
 use super::upgrade::Upgrader;
+use crate::defects;
 use crate::error::RequestError;
 use crate::event_log::EventLog;
-use crate::handle::Handle;
+use crate::handle::{Handle, SwarmState};
 use crate::node_info::HostInfo;
 use crate::requests::Request;
 use crate::status::NodeStatus;
@@ -36,6 +38,9 @@ use crate::storage::identity::Identity;
 /// Timeout for each source of metrics. Together they stay below Prometheus's default of 10 s.
 const METRICS_TIMEOUT_SECS: u64 = 2;
 
+/// How long the warnings wait for the list of tasks. Clients wait 2 s for them.
+const TASKS_TIMEOUT_SECS: u64 = 1;
+
 /// A container that stays paused for longer is reported.
 const PAUSE_MINUTES_MAX: u64 = 5;
 
@@ -43,6 +48,11 @@ const PAUSE_MINUTES_MAX: u64 = 5;
 pub trait LocalNode {
     /// Information about this host and daemon.
     fn host_info(&self) -> &HostInfo;
+
+    /// The current name of this host.
+    fn hostname(&self) -> String {
+        self.host_info().description.hostname.clone()
+    }
 
     /// Whether new containers get the default AppArmor profile.
     fn applies_apparmor(&self) -> bool;
@@ -98,6 +108,13 @@ impl Handle {
         })
     }
 
+    fn storage_warnings(&self) -> Vec<Warning> {
+        let request = |reply_tx| Request::LocalTasks { reply_tx };
+        let tasks = matches!(self.swarm(), SwarmState::Active { .. })
+            .then(|| self.send_request_with_timeout(TASKS_TIMEOUT_SECS, request));
+        defects::warnings(&self.shared.host, &tasks.and_then(Result::ok).unwrap_or_default())
+    }
+
     /// Describes the containers that stay paused, and the pulls that hang.
     fn stalls(&self) -> Vec<Problem> {
         let paused = self.runtime().paused_for(Duration::from_secs(PAUSE_MINUTES_MAX * 60));
@@ -146,6 +163,10 @@ impl LocalNode for Handle {
         &self.shared.host.info
     }
 
+    fn hostname(&self) -> String {
+        skep_os::hostname::read()
+    }
+
     fn applies_apparmor(&self) -> bool {
         self.runtime().applies_apparmor()
     }
@@ -175,7 +196,13 @@ impl LocalNode for Handle {
         let stalled = self.stalls().into_iter().map(|text| Warning::new(KIND_STALLED, text));
         let limits = connection_limits::warnings(&self.shared.host.proxy_config.exec_root);
         let limits = limits.chain(self.missing_listen_address());
-        network
+        let outage = self.shared.host.outage.problem().map(|it| Warning::new(KIND_NO_MANAGER, it));
+        let clones = self.shared.clones().into_iter().map(|it| Warning::new(KIND_CLONE, it));
+        self.storage_warnings()
+            .into_iter()
+            .chain(outage)
+            .chain(clones)
+            .chain(network)
             .chain(limits.map(|problem| Warning::new(KIND_OTHER, problem)))
             .chain(ports)
             .chain(blocked)

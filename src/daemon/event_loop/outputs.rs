@@ -1,5 +1,6 @@
 //! Passes each output of the node to the component that performs it.
 
+use skep_logic::dispatcher;
 use skep_logic::manager;
 use skep_logic::node::io::{Input, Output, SecurityOutput};
 use skep_logic::node::quorum;
@@ -26,10 +27,7 @@ impl EventLoop {
         match output {
             Output::Manager(output) => return self.perform_for_manager(output),
             Output::Worker(output) => return self.perform_for_worker(output),
-            Output::Dispatcher(output) => {
-                let epoch = manager?.raft().epoch();
-                return self.sessions.perform(output, epoch, &self.rpc).map(Input::Dispatcher);
-            }
+            Output::Dispatcher(output) => return self.perform_for_dispatcher(output),
             Output::StartMoveOperation(operation) => {
                 return self.moves.start_move(operation);
             }
@@ -91,6 +89,15 @@ impl EventLoop {
             Output::Stopped => self.exit = self.exit.take().or_else(|| self.stopping.take()),
         }
         None
+    }
+
+    fn perform_for_dispatcher(&mut self, output: dispatcher::io::Output) -> Option<Input> {
+        if let dispatcher::io::Output::CloneRefused(node, problem) = output {
+            self.shared.record_clone(node, problem);
+            return None;
+        }
+        let epoch = self.node.manager()?.raft().epoch();
+        self.sessions.perform(output, epoch, &self.rpc).map(Input::Dispatcher)
     }
 
     fn perform_for_worker(&mut self, output: queue::Output) -> Option<Input> {

@@ -3,6 +3,7 @@
 use skep_base::id::NodeId;
 use skep_logic::node::Node;
 use skep_logic::node::io::Input;
+use skep_logic::worker::{self, queue};
 use skep_logic::{dispatcher, manager, mesh};
 use skep_model::address::stored_address;
 use skep_model::protocol::peer::Refusal;
@@ -75,6 +76,8 @@ impl EventLoop {
             // The leader needs the devices, and the routes so that swarm networks do not overlap them.
             RpcEvent::HostChanged => {
                 self.refresh_interfaces();
+                let name = worker::io::Input::Hostname(skep_os::hostname::read());
+                self.feedback.push_back(Input::Worker(queue::Input::Worker(name)));
                 return Some(Input::DescriptionChanged);
             }
             RpcEvent::Submit { command, reply_tx } => self.submit(Ok(Some(*command)), reply_tx),

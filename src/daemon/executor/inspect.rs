@@ -55,7 +55,7 @@ impl ContainerDetails {
         let mut spec = template::expand_container(&task.spec.container, context.as_ref())
             .unwrap_or_else(|_| task.spec.container.clone());
         if spec.hostname.is_empty() {
-            spec.hostname = super::task_net::default_hostname(task, &host.net, description);
+            spec.hostname = super::task_net::default_hostname(task, &host.net);
         }
         let kept = config.volumes.iter().filter(|_| task.keeps_image_volumes());
         spec.mounts.extend(kept.filter_map(|path| task.image_mount(path)));

@@ -11,6 +11,7 @@ use skep_host::net::address;
 use skep_logic::worker::Worker;
 use skep_logic::worker::io::{Config, Input, Output, RecoveredContainer};
 use skep_logic::worker::queue::{self, WorkerQueue};
+use skep_model::node::NodeDescription;
 use skep_model::protocol::control::Identity;
 use skep_model::task::Task;
 use skep_os::clock::{self, Clock};
@@ -86,7 +87,10 @@ impl LocalWorker {
         };
         let config = Config {
             node,
-            description: host.info.description.clone(),
+            description: NodeDescription {
+                hostname: skep_os::hostname::read(),
+                ..host.info.description.clone()
+            },
             seed: random_seed()?,
             recovered: tasks,
             fence,

@@ -14,7 +14,6 @@ use skep_host::net::{Net, TaskAddress, TaskNet, files};
 use skep_logic::mesh;
 use skep_logic::worker::io::Prepare;
 use skep_model::network::Network;
-use skep_model::node::NodeDescription;
 use skep_model::service::HOST_GATEWAY;
 use skep_model::service::sharing::Share;
 use skep_model::task::{Address, Task};
@@ -55,9 +54,9 @@ pub(crate) fn task_net(task: &Task, networks: &[Network]) -> Option<TaskNet> {
 }
 
 /// The host name of a task that sets none. That of a shared network is the same for all its tasks.
-pub(crate) fn default_hostname(task: &Task, net: &Net, node: &NodeDescription) -> String {
+pub(crate) fn default_hostname(task: &Task, net: &Net) -> String {
     match &task.spec.sharing().network {
-        _ if task.spec.uses_host_network() => node.hostname.clone(),
+        _ if task.spec.uses_host_network() => skep_os::hostname::read(),
         Share::None => task.container_id().short(),
         Share::Owner => task.service.short(),
         Share::Member(owner) => {

@@ -16,7 +16,7 @@ use skep_logic::manager::wire;
 use skep_model::host_network::small_path_mtu;
 use skep_model::node::Role;
 use skep_model::problem::Problem;
-use skep_model::protocol::peer::Refusal;
+use skep_model::protocol::peer::{MANAGERS_MAX, Refusal};
 use skep_model::security::join_token::JoinToken;
 use skep_os::clock;
 
@@ -26,7 +26,7 @@ use crate::host::Host;
 use crate::node_info;
 use crate::requests::JoinRequest;
 use crate::storage::identity::{self, Identity};
-use crate::storage::node_files::{self, StoredGossip};
+use crate::storage::node_files::{self, StoredGossip, StoredJoin};
 
 /// Join timeout, the same as Docker's.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,12 +73,10 @@ impl Host {
             request.token.parse().map_err(|err| RequestError::Invalid(format!("{err}").into()))?;
         let chosen = identity::join_addresses(&request.advertise, &request.listen);
         let (advertise, listen) = chosen.map_err(|reason| {
-            // Just after boot the interface may have no address yet, so that error is retryable.
+            // Just after boot the interface may not be ready, so that error is retryable.
             let mut given = [&request.advertise, &request.listen].into_iter();
-            match given.find_map(|text| address::interface_without_address(text)) {
-                Some(interface) => {
-                    RequestError::Join(format!("interface {interface} has no address yet").into())
-                }
+            match given.find_map(|text| address::missing_interface(text)) {
+                Some(cause) => RequestError::Join(cause.into()),
                 None => RequestError::Invalid(reason.into()),
             }
         })?;
@@ -124,13 +122,24 @@ impl Host {
         let verified = issued.credentials.verified().identity;
         let node_identity = Identity::new(verified.node, verified.cluster, advertise, listen)
             .with_listen_option(&request.listen);
-        if let Err(failure) = self.persist_join(&node_identity, &issued) {
+        let names = request.managers.iter().filter(|it| peers::is_host_name(it));
+        let stored =
+            StoredJoin { root: token.root.0, names: names.take(MANAGERS_MAX).cloned().collect() };
+        if let Err(failure) = self.persist_join(&node_identity, &issued, &stored) {
             let result = node_files::remove(&self.data);
             log_err_chain!(warn, result, "cannot remove node credentials after a failed join");
             withdraw(&issued.credentials, &issued.managers).await;
             return Err(failure);
         }
         Ok((node_identity, verified.role))
+    }
+
+    /// Whether the token is for the cluster that this node is in. Its secret may be outdated.
+    pub(crate) fn is_own_token(&self, token: &str) -> bool {
+        let Ok(JoinToken { root, .. }) = token.parse() else { return false };
+        let credentials = Credentials::read_summary(self.data.path()).ok().flatten();
+        credentials.is_some_and(|it| it.verified.root == root)
+            || node_files::read_join(&self.data).is_some_and(|it| it.root == root.0)
     }
 
     /// Notifies the cluster that this node, which has just joined, cannot start.
@@ -146,8 +155,10 @@ impl Host {
         &self,
         node_identity: &Identity,
         issued: &JoinCredentials,
+        join: &StoredJoin,
     ) -> Result<(), RequestError> {
         self.clear_raft_log().map_err(RequestError::host)?;
+        node_files::write_join(&self.data, join).map_err(RequestError::host)?;
         node_files::write_managers(&self.data, &issued.managers).map_err(RequestError::host)?;
         let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
         node_files::write_gossip(&self.data, &gossip, true).map_err(RequestError::host)?;

@@ -202,6 +202,8 @@ fn start_rpc(
         description,
         advertise: identity.advertise.clone(),
         managers: config.managers.clone(),
+        join_names: node_files::read_join(&host.data).map(|it| it.names).unwrap_or_default(),
+        outage: Arc::clone(&host.outage),
         runtime: Arc::clone(&host.runtime),
         data_store: Arc::clone(&host.data_store),
         stale_images: host.stale_images(),

@@ -39,6 +39,8 @@ pub(super) struct ManagerDirectory {
     /// The source of the last connection without a valid handshake. It may be a manager that has
     /// moved and is looking for this node.
     pub(super) announced_from: Option<IpAddr>,
+    /// The addresses that the names by which this node has joined had in the last outage.
+    pub(super) named: Vec<SocketAddr>,
     /// The source addresses of current and former managers.
     pub(super) callers: BTreeMap<NodeId, IpAddr>,
     /// Former managers that still connect, and until when each is ignored.
@@ -110,15 +112,16 @@ impl ManagerDirectory {
         }
     }
 
-    /// Where a worker that knows no manager may find one: at the leader that gossip names, or at the
-    /// source of the last announcement. That source has no known ID, so `local` stands in for it,
-    /// and the dial falls back to any manager that answers there.
+    /// Where a worker that knows no manager may find one: at the leader that gossip names, at the
+    /// source of the last announcement, or at its join name. The last two have no known ID, so
+    /// `local` stands in for it, and the dial falls back to any manager that answers there.
     pub(super) fn guess_manager(&self, local: NodeId, use_gossip: bool) -> Option<ManagerAddress> {
         let by_gossip = self.hints.leader.filter(|_| use_gossip);
         let by_gossip = by_gossip.and_then(|node| Some((node, *self.hints.addresses.get(&node)?)));
         let port = skep_model::address::port_of(&self.advertise);
         let announced = self.announced_from.map(|ip| (local, SocketAddr::new(ip, port)));
-        let (node, address) = by_gossip.or(announced)?;
+        let (node, address) =
+            by_gossip.or(announced).or_else(|| Some((local, *self.named.first()?)))?;
         Some(ManagerAddress { node, address: address.to_string() })
     }
 

@@ -1,4 +1,4 @@
-//! Notifies the event loop when addresses, routes, devices or volumes of this host change.
+//! Notifies the event loop when the name, addresses, routes, devices or volumes of this host change.
 
 use std::future::pending;
 use std::io;
@@ -8,6 +8,7 @@ use std::time::Duration;
 use async_io::Timer;
 use skep_host::netlink::AddressEvents;
 use skep_os::device_events::DeviceEvents;
+use skep_os::hostname::HostnameEvents;
 use smol::future::or;
 
 use super::{RpcEvent, Shared};
@@ -36,6 +37,17 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             return log::warn!("stopped watching this host for changes: {err}");
         }
         Timer::after(DEBOUNCE).await;
+        shared.send_event(RpcEvent::HostChanged).await;
+    }
+}
+
+/// Watches for changes of the host name until the thread exits.
+pub(super) async fn watch_hostname(shared: Arc<Shared>) {
+    let Some(mut events) = or_warn("name", HostnameEvents::open()) else { return };
+    loop {
+        if let Err(err) = events.changed().await {
+            return log::warn!("stopped watching this host's name for changes: {err}");
+        }
         shared.send_event(RpcEvent::HostChanged).await;
     }
 }

@@ -79,24 +79,26 @@ pub(super) async fn maintain_raft_connection(
     }
 }
 
-/// A manager's candidate addresses: its last known one, the gossip hint and the source of the last
-/// announcement.
+/// A manager's candidate addresses: its last known one, the gossip hint, the source of the last
+/// announcement, and those of the names by which this node has joined.
 pub(super) async fn addresses(
     shared: &Shared,
     manager: &ManagerAddress,
 ) -> Result<Vec<SocketAddr>, ResolveError> {
     let port = manager.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let (hint, announced_from) = {
+    let guesses: Vec<SocketAddr> = {
         let directory = shared.directory.lock();
-        (directory.hints.addresses.get(&manager.node).copied(), directory.announced_from)
+        let hint = directory.hints.addresses.get(&manager.node).copied();
+        let announced =
+            directory.announced_from.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
+        hint.into_iter().chain(announced).chain(directory.named.iter().copied()).collect()
     };
-    let announced_from = announced_from.map(|ip| SocketAddr::new(ip, port.unwrap_or(PORT)));
     let known = resolve(&manager.address).await;
-    if hint.or(announced_from).is_none() {
+    if guesses.is_empty() {
         return known;
     }
     let mut addresses = known.unwrap_or_default();
-    for guess in hint.into_iter().chain(announced_from) {
+    for guess in guesses {
         if !addresses.contains(&guess) {
             addresses.push(guess);
         }

@@ -20,6 +20,7 @@ mod event;
 mod host_changes;
 mod images;
 mod managers;
+mod outage;
 mod renewal;
 mod requests;
 mod server;
@@ -62,6 +63,7 @@ pub(crate) use self::event::{
     IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent, respond,
 };
 pub(crate) use self::images::standby::SlowFetches;
+pub(crate) use self::outage::Outage;
 pub use self::thread::RpcClient;
 use crate::images::Fetcher;
 use crate::sink::Sink;
@@ -82,6 +84,11 @@ struct Shared {
     vault: Vault,
     /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
+    /// See [`Registration::instance`].
+    instance: u64,
+    outage: Arc<Outage>,
+    /// The host names by which this node has joined.
+    join_names: Vec<String>,
     session_counter: AtomicU64,
     directory: Mutex<ManagerDirectory>,
     /// Wakes the session when the directory changes.
@@ -130,6 +137,8 @@ pub(crate) struct RpcConfig {
     /// The `host:port` that this node advertises.
     pub(crate) advertise: String,
     pub(crate) managers: Vec<ManagerAddress>,
+    pub(crate) join_names: Vec<String>,
+    pub(crate) outage: Arc<Outage>,
     /// Serves other nodes' log and exec requests.
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) data_store: Arc<DataStore>,
@@ -156,25 +165,11 @@ impl Rpc {
     /// # Errors
     /// If the address is in use or not local, or the thread cannot be spawned.
     pub(crate) fn start(config: RpcConfig) -> io::Result<Self> {
-        let RpcConfig {
-            endpoint,
-            credentials,
-            listen,
-            events,
-            clock,
-            vault,
-            description,
-            advertise,
-            managers,
-            runtime,
-            data_store,
-            stale_images,
-            fetcher,
-            api_socket,
-        } = config;
+        let RpcConfig { endpoint, listen, advertise, managers, .. } = config;
         let node = endpoint.node();
         let listener = Listener::bind(listen, endpoint.clone())?;
         let limits = listener.limits();
+        let random = skep_os::entropy::bytes32().map_err(io::Error::other)?;
         let (changed, changes) = async_channel::bounded(1);
         let managers = managers.into_iter().filter(|it| it.node != node);
         let managers = managers.map(|it| (it.node, it.address)).collect();
@@ -184,10 +179,13 @@ impl Rpc {
             awaited_states: Mutex::default(),
             forwarder: Forwarder::new(endpoint.clone()),
             endpoint,
-            events,
-            clock,
-            vault,
-            description,
+            events: config.events,
+            clock: config.clock,
+            vault: config.vault,
+            description: config.description,
+            instance: u64::from_le_bytes(*random.first_chunk().unwrap_or(&[1; 8])),
+            outage: config.outage,
+            join_names: config.join_names,
             session_counter: AtomicU64::new(0),
             directory: Mutex::new(ManagerDirectory {
                 managers,
@@ -196,13 +194,13 @@ impl Rpc {
             }),
             changed,
             watch: watch::Watch::default(),
-            credentials: Mutex::new(credentials),
+            credentials: Mutex::new(config.credentials),
             writing: smol::lock::Mutex::new(()),
-            runtime,
-            data_store,
-            stale_images,
-            images: images::ImageState::new(fetcher),
-            api_socket,
+            runtime: config.runtime,
+            data_store: config.data_store,
+            stale_images: config.stale_images,
+            images: images::ImageState::new(config.fetcher),
+            api_socket: config.api_socket,
             renews_leases_until: Mutex::default(),
             pings: Mutex::default(),
             ping_interval: Mutex::new(HEARTBEAT_MIN),
@@ -371,7 +369,13 @@ impl Rpc {
         let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
             wire::encode_description(&description, outbox.level()).is_ok_and(|description| {
                 let (advertise, fence) = (directory.advertise, directory.fence);
-                let registration = Registration { description, advertise, restarted: false, fence };
+                let registration = Registration {
+                    description,
+                    advertise,
+                    restarted: false,
+                    fence,
+                    instance: self.shared.instance,
+                };
                 outbox.push(&Message::Register(registration))
             })
         });

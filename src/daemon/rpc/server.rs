@@ -184,6 +184,8 @@ async fn session(
     let certificate = caller.certificate;
     let Some(mut call) = accept_as_leader(shared, accepted).await? else { return Ok(()) };
     let registration = match call.connection.receiver.receive().await? {
+        // This daemon has dialled itself around an election.
+        Message::Register(own) if own.instance == shared.instance => return Ok(()),
         Message::Register(registration) => registration,
         Message::ShuttingDown => {
             shared.send_event(RpcEvent::Withdrawn { node }).await;

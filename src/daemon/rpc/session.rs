@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use async_channel::Receiver;
 use async_io::Timer;
+use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_host::peers::{
@@ -27,12 +28,16 @@ use smol::future::or;
 use super::calls::{local_state, reachability};
 use super::directory::SessionLeader;
 use super::managers::{self, CallError};
+use super::outage::ELECTION_TIME;
 use super::renewal;
 use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
 use crate::node_info;
 
 /// Delay between attempts to find the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// The fewest attempts to find the leader in one ping interval.
+const METERED_ATTEMPTS_PER_PING: u32 = 5;
 
 /// Reconnect delay after a session closed cleanly.
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
@@ -82,6 +87,7 @@ pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
         restarted &= !directory.is_leader;
         let is_only_manager = directory.is_manager && directory.managers.is_empty();
         if directory.shutting_down || directory.is_leader || is_only_manager {
+            shared.outage.end();
             if changes.recv().await.is_err() {
                 return;
             }
@@ -91,19 +97,27 @@ pub(super) async fn maintain(shared: Arc<Shared>, changes: Receiver<()>) {
         if std::mem::replace(&mut hinted, directory.hints.leader) != directory.hints.leader {
             attempt += attempt % 2;
         }
+        shared.outage.record_attempt();
         let wait = match connect_to_leader(&shared, &directory, &mut attempt).await {
             Ok(leader) => {
                 let restarted = std::mem::take(&mut restarted);
                 backoff.after(run(&shared, &directory, &changes, leader, restarted).await)
             }
             Err(refusal @ Refusal::Removed) => {
+                shared.outage.end();
                 shared.send_event(RpcEvent::SessionRefused(refusal)).await;
                 REFUSED_DELAY_MAX
             }
-            Err(_) => RETRY_DELAY,
+            Err(_) => retry_delay(&shared),
         };
         pause(&shared, &directory, &changes, wait).await;
     }
+}
+
+/// A metered worker slows down as its outage lasts.
+fn retry_delay(shared: &Shared) -> Duration {
+    let longest = shared.ping_interval.lock().as_std() / METERED_ATTEMPTS_PER_PING;
+    (shared.outage.duration() / 8).min(longest).max(RETRY_DELAY)
 }
 
 /// How a session ended.
@@ -153,7 +167,7 @@ async fn run(
     let leader = peer.node;
     // A redirect leads back here if this node won the election during the dial. The end of such a
     // session would make the leader mark its own node as lost.
-    if leader == shared.node {
+    if leader == shared.node && shared.directory.lock().is_leader {
         return SessionEnd::Failed;
     }
     let number = shared.next_session_number();
@@ -169,8 +183,9 @@ async fn run(
         can_probe && restarted && !is_outbound_only && probe_before_registering(shared, peer).await;
     let (description, advertise) =
         (description(shared, outbox.level()), directory.advertise.clone());
-    let fence = shared.directory.lock().fence;
-    if !outbox.push(&Message::Register(Registration { description, advertise, restarted, fence })) {
+    let (fence, instance) = (shared.directory.lock().fence, shared.instance);
+    let registration = Registration { description, advertise, restarted, fence, instance };
+    if !outbox.push(&Message::Register(registration)) {
         return SessionEnd::Failed;
     }
     shared.directory.lock().session_leader = Some(leader);
@@ -198,6 +213,7 @@ async fn run(
             SessionEnd::Closed { short }
         }
         Err(ConnectionError::Refused(refusal)) => {
+            shared.outage.end();
             log::warn!("the leader refuses this node's session: {refusal}");
             shared.send_event(RpcEvent::SessionRefused(refusal)).await;
             if can_probe {
@@ -207,6 +223,8 @@ async fn run(
         }
         Err(err) => {
             log_chain!(info, err, "the session with the leader ended");
+            let context = format!("the session with {} ended", peer.address);
+            shared.outage.record_failure(&peer.address, error_chain::with_context(&context, &err));
             SessionEnd::Failed
         }
     };
@@ -276,7 +294,10 @@ async fn connect_to_leader(
     for _redirect in 0..REDIRECTS_MAX {
         let manager = next.take().ok_or_else(none)?;
         let dial = managers::call_any_address(shared, &manager, true, async |address, expected| {
-            Ok((address, shared.endpoint.dial(address, expected, Call::Session).await?))
+            let record =
+                |err: &DialError| shared.outage.record_failure(&address, error_chain::format(err));
+            let call = shared.endpoint.dial(address, expected, Call::Session).await;
+            Ok((address, call.inspect_err(record)?))
         });
         let dialled =
             shared.unless_obsolete(|now| now.has_new_leader(directory), Box::pin(dial)).await;
@@ -289,7 +310,13 @@ async fn connect_to_leader(
             Err(CallError::Dial(DialError::Refused {
                 refusal: Refusal::NotLeader { leader },
                 ..
-            })) => next = leader.filter(|it| *it != manager && it.node != shared.node),
+            })) => {
+                // If this node stays the leader for the others, it is a clone of the leader. The
+                // refused session lets the leader report that.
+                let may_be_clone = shared.outage.duration() >= ELECTION_TIME;
+                next =
+                    leader.filter(|it| *it != manager && (it.node != shared.node || may_be_clone));
+            }
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Expired, .. })) => {
                 log::warn!("this node's certificate has expired; renewing it");
                 renewal::renew_now(shared, renewal::Issuers::Any).await;
@@ -336,6 +363,7 @@ struct SessionReceiver<'a> {
     number: u64,
     /// The origin of ping timestamps.
     started_at: Time,
+    has_received: bool,
     /// The chunks received so far of a multi-part assignment or mesh update.
     parts: Vec<u8>,
     /// Signals that the session must be reset.
@@ -344,7 +372,14 @@ struct SessionReceiver<'a> {
 
 impl<'a> SessionReceiver<'a> {
     fn new(shared: &'a Shared, number: u64, ended: async_channel::Sender<()>) -> Self {
-        Self { shared, number, started_at: shared.clock.mono(), parts: Vec::new(), ended }
+        Self {
+            shared,
+            number,
+            started_at: shared.clock.mono(),
+            has_received: false,
+            parts: Vec::new(),
+            ended,
+        }
     }
 
     async fn drive(
@@ -363,6 +398,9 @@ impl<'a> SessionReceiver<'a> {
 
     fn receive(&mut self, message: Message) {
         let number = self.number;
+        if !std::mem::replace(&mut self.has_received, true) {
+            self.shared.outage.end();
+        }
         let event = match message {
             Message::Pong(sent_ms) => {
                 let at = self.started_at + Span::from_millis(sent_ms);

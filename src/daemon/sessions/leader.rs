@@ -53,8 +53,9 @@ impl LeaderSessions {
             Output::Announce(addresses) => rpc.announce(addresses),
             Output::FetchLocalState(node) => rpc.client().fetch_local_state(node, epoch),
             Output::CompareEpochs(it) => rpc.compare_epochs(&it, epoch),
-            // The node keeps these.
+            // The node and the event loop keep these.
             Output::Manager(_)
+            | Output::CloneRefused(..)
             | Output::Worker(_)
             | Output::UpdateAddress(..)
             | Output::NodeRemoved => {}
@@ -103,7 +104,7 @@ impl LeaderSessions {
 
     fn request_session(&mut self, id: SessionId, session: IncomingSession) -> Option<Input> {
         let IncomingSession { role, certificate, registration, source, outbox } = session;
-        let Registration { description, advertise, restarted, fence } = registration;
+        let Registration { description, advertise, restarted, fence, instance } = registration;
         let (description, feature_level) = match wire::decode_description(&description) {
             Ok(decoded) => decoded,
             Err(err) => {
@@ -123,6 +124,7 @@ impl LeaderSessions {
             feature_level,
             restarted,
             fence,
+            instance,
         })))
     }
 }

@@ -19,6 +19,9 @@ use skep_os::disk::state_file::{self, StateFileError};
 /// Format version of the manager addresses file.
 const MANAGERS_VERSION: u16 = 1;
 
+/// Format version of [`StoredJoin`].
+const JOIN_VERSION: u16 = 1;
+
 /// Format version of the gossip file.
 const GOSSIP_KEYS_VERSION: u16 = 1;
 
@@ -60,6 +63,32 @@ pub(crate) fn write_managers(
 /// Removes the manager addresses.
 pub(crate) fn remove_managers(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&managers_path(data))
+}
+
+/// How this node has joined its cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredJoin {
+    /// The root digest in the token. A rotation may have replaced that root since.
+    pub(crate) root: [u8; 32],
+    /// The managers that the request has given as `NAME[:PORT]`, and not by their addresses.
+    pub(crate) names: Vec<String>,
+}
+
+fn join_path(data: &DataRoot) -> PathBuf {
+    data.node().join("join")
+}
+
+/// `None` if this node has created its cluster, has joined with an older release, or has lost the
+/// file. The node works without it.
+pub(crate) fn read_join(data: &DataRoot) -> Option<StoredJoin> {
+    state_file::read(&join_path(data), Kind::JOIN, JOIN_VERSION).unwrap_or_else(|err| {
+        log_chain!(warn, err, "this node no longer knows the name by which it has joined");
+        None
+    })
+}
+
+pub(crate) fn write_join(data: &DataRoot, join: &StoredJoin) -> Result<(), StateFileError> {
+    state_file::write(&join_path(data), Kind::JOIN, JOIN_VERSION, join)
 }
 
 fn gossip_path(data: &DataRoot) -> PathBuf {
@@ -142,6 +171,7 @@ pub(crate) fn has_seen_cluster(data: &DataRoot) -> bool {
 pub(crate) fn remove(data: &DataRoot) -> Result<(), StateFileError> {
     state_file::remove(&gossip_path(data))?;
     remove_managers(data)?;
+    state_file::remove(&join_path(data))?;
     state_file::remove(&subnets_path(data))?;
     state_file::remove(&super::identity::Identity::interface_path(data.path()))?;
     state_file::remove(&virtual_ips_path(data))?;

@@ -7,7 +7,8 @@
 //! - [`Moves`] performs the steps that move data to another node.
 //! - [`Standbys`] sends, receives, restores and promotes standby copies.
 //!
-//! `archive` imports data, `snapshot` copies it for an export, and `status` describes it.
+//! `archive` imports data, `snapshot` copies it for an export, `status` describes it, and `defect`
+//! finds file systems that cannot keep it.
 //!
 //! This module does not depend on `runtime`. An operation that must find or pause the containers
 //! that use some data takes a [`Tasks`](tasks::Tasks) argument.
@@ -18,6 +19,7 @@
 pub mod archive;
 pub(crate) mod bind;
 pub(crate) mod copyup;
+pub mod defect;
 pub mod error;
 mod files;
 pub(crate) mod fs_timeout;

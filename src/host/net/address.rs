@@ -200,10 +200,30 @@ pub fn check_free(listen: &str) -> Result<(), String> {
     }
 }
 
-/// Returns the interface named in `interface[:port]` if it exists but has no address yet.
+/// Why `interface[:port]` has no address yet. `None` if it has one, or if `text` cannot be such.
 #[must_use]
-pub fn interface_without_address(text: &str) -> Option<&str> {
-    named_interface(text).filter(|_| parse(text, PORT_DEFAULT).is_none())
+pub fn missing_interface(text: &str) -> Option<String> {
+    let name = match text.rsplit_once(':') {
+        Some((name, port)) => port.parse::<u16>().ok().map(|_| name)?,
+        None => text,
+    };
+    if parse(text, PORT_DEFAULT).is_some() {
+        None
+    } else if named_interface(text).is_some() {
+        Some(format!("interface {name} has no address yet"))
+    } else {
+        let cause = || format!("{name} is no IP address, and this host has no such interface yet");
+        may_be_interface(name).then(cause)
+    }
+}
+
+/// Whether a name resembles `wwan0` or `eth0.100`, and not a mistyped address or a domain name.
+fn may_be_interface(name: &str) -> bool {
+    let (device, vlan) = name.split_once('.').unwrap_or((name, "0"));
+    name.len() < nix::libc::IFNAMSIZ
+        && device.starts_with(|it: char| it.is_ascii_alphabetic())
+        && device.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it))
+        && vlan.parse::<u16>().is_ok()
 }
 
 /// Returns the interface named in `interface[:port]` if it exists.

@@ -42,7 +42,7 @@ pub use self::limits::ConnectionLimits;
 pub use self::listen::{AuthorizedCall, HandshakeError, Incoming, IncomingCall, Listener};
 pub use self::outbox::{Outbox, OutboxReceiver};
 pub use self::relay::RelayError;
-pub use self::resolve::{ResolveError, resolve};
+pub use self::resolve::{ResolveError, is_host_name, resolve};
 
 /// The default manager port.
 pub const PORT: u16 = skep_model::address::RPC_PORT;

@@ -40,6 +40,12 @@ pub async fn resolve(text: &str) -> Result<Vec<SocketAddr>, ResolveError> {
     Ok(found.await?.into_iter().take(ADDRESSES_MAX).map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
+/// Whether `HOST[:PORT]` has a name, and not an IP address.
+#[must_use]
+pub fn is_host_name(text: &str) -> bool {
+    split_host_port(text).is_some_and(|(host, _)| host.parse::<IpAddr>().is_err())
+}
+
 fn split_host_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = if let Some(rest) = text.strip_prefix('[') {
         let (host, rest) = rest.split_once(']')?;

@@ -15,6 +15,7 @@ use super::orphan::Orphan;
 use super::overlay::is_mounted;
 use super::shim_client::{ShimClient, is_final};
 use super::{Runtime, SHIM_TIMEOUT, TaskPaths, has_shim};
+use crate::data::defect::Defect;
 use crate::data::volume;
 use crate::fs::unmount;
 
@@ -35,8 +36,8 @@ impl Runtime {
             // Mark it, so that recovery sees an exited container and not an unstarted one.
             let path = paths.lost_marker();
             match std::fs::write(&path, b"") {
-                // Removal must work on a full disk.
-                Err(err) if is_full(&err) => {
+                // Removal must work on a disk that is full or has failed.
+                Err(err) if is_full(&err) || self.is_read_only() => {
                     log::warn!("task {task}: cannot persist its exit status: {err}")
                 }
                 written => written.context("write", &path)?,
@@ -60,6 +61,10 @@ impl Runtime {
     /// As [`clean`](Self::clean).
     pub fn remove(&self, task: TaskId) -> Result<(), RuntimeError> {
         self.clean(task)?;
+        if self.is_read_only() {
+            log::warn!("the files of task {task} stay on the read-only data root");
+            return Ok(());
+        }
         self.leave_container(task)?;
         hit(Point::ContainerVolumesRemoved);
         let data = self.paths(task).data;
@@ -71,6 +76,12 @@ impl Runtime {
         }
         hit(Point::ContainerDataRemoved);
         Ok(())
+    }
+
+    /// Whether the data root has become read-only.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        Defect::of_data_root(&self.config.data_root) == Some(Defect::ReadOnly)
     }
 
     /// Removes the runtime's parent cgroup after the last task is gone.

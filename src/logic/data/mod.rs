@@ -24,9 +24,9 @@ pub mod standby;
 pub use self::catalog::Catalog;
 pub(crate) use self::copies::{copy_problem, suggests_promotion};
 pub(crate) use self::group::{Group, Member, all_slots, is_finished_run, slots_for, uses_copy};
-pub use self::sources::sample_task;
 pub(crate) use self::sources::{LocalData, local_data};
 pub(crate) use self::sources::{
     NamedMount, exclusive_volume, follows_group, has_started, mounted_names, named_mounts,
     writes_data_to,
 };
+pub use self::sources::{sample_task, written_data};

@@ -50,6 +50,16 @@ pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'
     })
 }
 
+/// The named volumes and the claimed bind sources that a task mounts writable.
+#[must_use]
+pub fn written_data(task: &Task) -> Vec<DataName> {
+    let claimed = DataLabels::read(&task.service_labels).binds;
+    let mounts = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
+    let binds = mounts.filter_map(Mount::host_path).filter(|path| claimed.contains(path));
+    let volumes = named_mounts(&task.spec).filter(|mount| mount.is_writable());
+    binds.chain(volumes.map(|mount| mount.name_for(task))).collect()
+}
+
 /// The first volume that two tasks of a slot must not write at once. With one, updates stop first.
 #[must_use]
 pub(crate) fn exclusive_volume(spec: &TaskSpec, mode: Mode) -> Option<&str> {

@@ -7,6 +7,7 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::cluster::Fence;
 use skep_model::node::{NodeDescription, Role};
+use skep_model::problem::Problem;
 use skep_model::protocol::peer::{
     CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
 };
@@ -58,6 +59,8 @@ pub struct SessionRequest {
     pub restarted: bool,
     /// The highest fence that the node has accepted. An older release reports none.
     pub fence: Fence,
+    /// Identifies the start of the node's daemon. An older release reports 0.
+    pub instance: u64,
 }
 
 /// An input to [`super::Dispatcher::step`]. Messages from a replaced session are ignored.
@@ -99,6 +102,8 @@ pub enum Output {
     Accept(SessionId),
     /// Send the refusal and close the connection.
     Refuse(SessionId, Refusal),
+    /// Tell the user that a second machine with this node's identity has been refused.
+    CloneRefused(NodeId, Problem),
     Send(SessionId, SessionUpdate),
     /// Close the node's session.
     Close(NodeId),

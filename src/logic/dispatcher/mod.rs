@@ -23,7 +23,7 @@ use skep_model::protocol::peer::{
     CertificateId, CloseReason, ManagerAddress, Refusal, SessionUpdate,
 };
 
-use self::clones::CloneDetector;
+use self::clones::{CloneDetector, Machine};
 use self::io::{Context, Input, Output, SessionId, SessionRequest};
 pub use self::local_address::LocalAddress;
 use self::node_log::NodeLog;
@@ -108,7 +108,7 @@ impl Dispatcher {
             Input::Open(request) if cx.manager.needs_merge(request.id.node, request.fence) => {
                 defer_until_merged(*request, out);
             }
-            Input::Open(request) => match self.admit(now, &request, cx.manager) {
+            Input::Open(request) => match self.admit(now, &request, cx.manager, out) {
                 Ok(()) => self.open(now, *request, cx, out),
                 Err(reason) => out.push(Output::Refuse(request.id, Refusal::Other(reason))),
             },
@@ -210,6 +210,7 @@ impl Dispatcher {
         now: Time,
         request: &SessionRequest,
         manager: &Manager,
+        out: &mut Vec<Output>,
     ) -> Result<(), String> {
         let (node, source) = (request.id.node, request.source);
         if manager.store().node(node).is_none() {
@@ -226,9 +227,19 @@ impl Dispatcher {
             );
         }
         let refusal = manager.session_refusal(node, request.feature_level).or_else(|| {
-            let current = self.sessions.get(&node)?.source;
-            let is_clone = self.clones.is_clone(now, node, current, source.ip());
-            is_clone.then(|| clones::error_message(node, current, source.ip()))
+            let (stored, new) = (manager.store().node(node)?, Machine::of(request));
+            // The leader has no session, so any machine that opens one for it is a clone.
+            let original = if node == self.local {
+                stored.address.clone()
+            } else {
+                let current = self.sessions.get(&node)?.machine;
+                self.clones
+                    .is_clone(now, node, current, new)
+                    .then(|| current.address.to_string())?
+            };
+            let problem = clones::problem(stored, &original, new.address);
+            out.push(Output::CloneRefused(node, problem.clone()));
+            Some(problem.to_string())
         });
         refusal.map_or(Ok(()), |reason| {
             log::warn!("{reason}");

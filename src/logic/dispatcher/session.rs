@@ -1,12 +1,11 @@
 //! The leader's record of one node's session.
 
-use std::net::IpAddr;
-
 use skep_base::time::{Span, Time};
 use skep_model::address::{advertised_or_source, host_of};
 use skep_model::node::{Node, NodeDescription, Role};
 use skep_model::protocol::peer::{CertificateId, SessionUpdate};
 
+use super::clones::Machine;
 use super::io::{Output, SessionId, SessionRequest};
 use crate::command::Command;
 
@@ -19,8 +18,7 @@ pub(super) struct Session {
     /// The role in the node's certificate, which lags behind its role in the store.
     pub(super) role: Role,
     pub(super) certificate: CertificateId,
-    /// The connection's source address.
-    pub(super) source: IpAddr,
+    pub(super) machine: Machine,
     /// The node's `host:port`.
     pub(super) address: String,
     pub(super) description: NodeDescription,
@@ -36,7 +34,7 @@ impl Session {
             id: request.id,
             role: request.role,
             certificate: request.certificate,
-            source: request.source.ip(),
+            machine: Machine::of(request),
             address: advertised_or_source(&request.advertise, request.source),
             description: request.description.clone(),
             updating_address: false,

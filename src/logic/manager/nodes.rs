@@ -6,7 +6,7 @@ use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::dispatcher::Dispatcher;
 use skep_model::entry::{Change, Precondition};
-use skep_model::load::NodeLoad;
+use skep_model::load::{DiskState, NodeLoad};
 use skep_model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::resource::Resource;
@@ -251,7 +251,7 @@ impl Manager {
     /// Records a node's load. Waiting tasks may fit now, and tasks may have to leave a full disk.
     pub(super) fn set_load(&mut self, id: NodeId, load: NodeLoad) {
         let LeaderState { nodes, planned, dirty, waiting, .. } = &mut self.leader;
-        let is_disk_full = load.is_disk_full;
+        let is_disk_full = load.disk != DiskState::Usable;
         if self.leadership == Leadership::Follower || !nodes.set_load(id, load) {
             return;
         }

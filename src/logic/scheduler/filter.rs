@@ -1,11 +1,13 @@
 //! The filters, in swarm's order, with swarm's explanations (swarmkit `manager/scheduler/filter.go`).
 //!
 //! Swarm's plugin and cluster volume filters are omitted, since skep has neither. The device filter
-//! is specific to skep: Docker services have no devices. So is the filter for the memory in use.
+//! is specific to skep: Docker services have no devices. So are the filters for the disk and for the
+//! memory in use.
 
 use std::sync::Arc;
 
 use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::load::DiskState;
 use skep_model::node::{Availability, Node, NodeState};
 use skep_model::service::TaskSpec;
 use skep_model::task::Task;
@@ -20,6 +22,7 @@ const NAMES_MAX: usize = 5;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Filter {
     Ready,
+    Disk,
     Resource,
     Device,
     Constraint,
@@ -39,11 +42,13 @@ pub(super) struct Candidate<'a> {
     pub(super) service_tasks: u64,
     /// The task requires more memory than the node has left.
     pub(super) is_out_of_memory: bool,
+    pub(super) disk: DiskState,
 }
 
 impl Filter {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Ready,
+        Self::Disk,
         Self::Resource,
         Self::Device,
         Self::Constraint,
@@ -57,12 +62,13 @@ impl Filter {
 
     /// Whether the node passes this filter.
     fn passes(self, candidate: Candidate<'_>, task: &Task) -> bool {
-        let Candidate { info, service_tasks, is_out_of_memory } = candidate;
+        let Candidate { info, service_tasks, is_out_of_memory, disk } = candidate;
         match self {
             Self::Ready => {
                 info.state == NodeState::Ready
                     && info.node.spec.availability == Availability::Active
             }
+            Self::Disk => disk != DiskState::Unusable,
             Self::Resource => info.has_capacity(task),
             Self::Device => has_devices(&info.node, &task.spec),
             Self::Constraint => meets_constraints(&info.node, &task.spec),
@@ -91,6 +97,7 @@ impl Filter {
         match self {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::Ready => format!("{nodes} nodes not available for new tasks"),
+            Self::Disk => on("data root read-only or on an overlay"),
             Self::Resource => on("insufficient resources"),
             Self::Device => on("device not available"),
             Self::Constraint => on("scheduling constraints not satisfied"),
@@ -123,7 +130,8 @@ pub(crate) fn check_fit(node: &Arc<Node>, others: &[&Task], task: &Task) -> Resu
         });
     }
     let service_tasks = info.services.get(&task.service).copied().unwrap_or(0);
-    let candidate = Candidate { info: &info, service_tasks, is_out_of_memory: false };
+    let candidate =
+        Candidate { info: &info, service_tasks, is_out_of_memory: false, disk: DiskState::Usable };
     let failed = Filter::ALL.into_iter().find(|filter| !filter.passes(candidate, task));
     failed.map_or(Ok(()), |filter| Err(filter.explain(0, &[node.display_name()])))
 }

@@ -6,7 +6,7 @@
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, ServiceId};
-use skep_model::load::NodeLoad;
+use skep_model::load::{DiskState, NodeLoad};
 
 use super::info::NodeInfo;
 
@@ -63,8 +63,13 @@ impl Loads {
         self.sizes.remove(&service);
     }
 
+    pub(super) fn disk(&self, node: NodeId) -> DiskState {
+        self.nodes.get(&node).map_or(DiskState::Usable, |load| load.disk)
+    }
+
+    /// An unusable disk counts as full too.
     pub(super) fn is_disk_full(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|load| load.is_disk_full)
+        self.disk(node) != DiskState::Usable
     }
 
     pub(super) fn used_tenths(&self, node: NodeId) -> u8 {

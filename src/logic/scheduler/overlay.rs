@@ -295,7 +295,12 @@ impl<'a> Overlay<'a> {
     fn candidate<'b>(&self, info: &'b NodeInfo, service_tasks: u64, task: &Task) -> Candidate<'b> {
         let is_out_of_memory = self.memory_policy == MemoryPolicy::Require
             && !self.nodes.loads.has_memory(info, task.service, self.memory_policy);
-        Candidate { info, service_tasks, is_out_of_memory }
+        Candidate {
+            info,
+            service_tasks,
+            is_out_of_memory,
+            disk: self.nodes.loads.disk(info.node.id),
+        }
     }
 
     fn explain_rejection(&self, task: &Task) -> String {

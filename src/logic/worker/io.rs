@@ -41,6 +41,8 @@ pub enum Input {
     Mesh(mesh::Update),
     /// The addresses of the host's interfaces. Sent first, and again on every change.
     Interfaces(InterfaceAddresses),
+    /// The current host name, for the templates of later containers.
+    Hostname(String),
     /// The session with the leader ended or timed out.
     SessionLost,
     /// The node was removed from the cluster. Its tasks run elsewhere, so all local tasks must

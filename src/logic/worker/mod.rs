@@ -164,6 +164,7 @@ impl Worker {
                 }
             }
             Input::Interfaces(interfaces) => self.routes.set_interfaces(interfaces),
+            Input::Hostname(name) => self.config.description.hostname = name,
             Input::SessionLost => self.session.close(now.mono),
             Input::Removed => self.handle_node_removed(now),
             Input::LeaderResponded { at, single_manager } => {

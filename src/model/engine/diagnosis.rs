@@ -9,6 +9,14 @@ pub const KIND_PORT: &str = "port";
 pub const KIND_NETWORK: &str = "network";
 /// [`Warning::kind`]: the data root is almost full.
 pub const KIND_DISK: &str = "disk";
+/// [`Warning::kind`]: the data root is read-only or on an overlay, so no task can start.
+pub const KIND_DATA_ROOT: &str = "data-root";
+/// [`Warning::kind`]: the data root is in memory, or a service's data is in memory or read-only.
+pub const KIND_STORAGE: &str = "storage";
+/// [`Warning::kind`]: the node cannot open a session with the leader.
+pub const KIND_NO_MANAGER: &str = "no-manager";
+/// [`Warning::kind`]: two machines use one node's identity. Only the leader has this warning.
+pub const KIND_CLONE: &str = "clone";
 /// [`Warning::kind`]: the kernel ignores memory limits. It matters only to services that have one.
 pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
 /// [`Warning::kind`]: a kill switch blocks the members of a service that has never had a tunnel.
@@ -51,7 +59,7 @@ engine! {
             port: String,
             /// Why the port is refused. Its problem in `details` has the remedy apart from the cause.
             reason: String,
-            /// The name of the service with the kill switch.
+            /// The name of the service with the kill switch, or with the data.
             service: String,
             details: Details,
         }

@@ -21,11 +21,11 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::sys::statfs::{FsType, statfs};
-use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 use skep_base::id::TaskId;
 
 use super::FileError;
+use crate::file_system::FileSystem;
 
 /// Persistent state; `/var/lib/skep` by default.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -156,9 +156,10 @@ fn prepare(what: &'static str, path: &Path) -> Result<(), LayoutError> {
     if let Some(reason) = unsuitable_reason(kind.filesystem_type()) {
         return refuse(reason);
     }
-    let mount = statvfs(path).map_err(|e| FileError::new("stat", path, e.into()))?;
-    if mount.flags().contains(FsFlags::ST_RDONLY) {
-        return refuse("it is on a read-only file system");
+    if FileSystem::of(path).map_err(|e| FileError::new("stat", path, e))?.is_read_only {
+        return refuse(
+            "it is on a read-only file system. After a disk error, copy its files to another disk",
+        );
     }
     Ok(())
 }

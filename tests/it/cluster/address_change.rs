@@ -8,7 +8,7 @@ use crate::node::{Node, quoted_skep};
 use crate::trust::gossip_keys;
 
 /// Runs the daemon with its own hostname and hosts file.
-fn set_hostname(node: &mut Node, name: &str) {
+pub(super) fn set_hostname(node: &mut Node, name: &str) {
     node.stop_daemon();
     let (program, hosts) = (node.dir.join("daemon.sh"), node.dir.join("hosts"));
     fs::write(&hosts, "").expect("hosts");

@@ -73,6 +73,7 @@ const TABLE: &[Row] = &[
     ("node/managers", &[Worker, OneOfThreeManagers], [Rebuilt; 3]),
     ("node/gossip", BOTH, [Rebuilt; 3]),
     ("node/generation", BOTH, [Rebuilt; 3]),
+    ("node/join", &[Worker], [Ignored; 3]),
     ("node/subnets", &[Worker], [Rebuilt; 3]),
     ("node/virtual-ips", BOTH, [Rebuilt; 3]),
     ("node/sealed.key", BOTH, [Rebuilt; 3]),

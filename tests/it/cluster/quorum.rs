@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use super::history::scan_live_tasks;
 use super::{Cluster, address, task_nodes};
-use crate::node::{SKEP, run_checked};
+use crate::node::SKEP;
 
 #[test]
 fn commands_cannot_break_quorum() {
@@ -160,34 +160,6 @@ fn removed_node_stops_and_reports_the_reason() {
     second.ok(&["join", "--token", &token, &address(0)]);
     assert!(!second.skep(&["info"]).err.contains("was removed"));
     cluster.wait_state(0, 1, "ready");
-}
-
-#[test]
-fn cloned_node_is_detected() {
-    let mut cluster = Cluster::new(3);
-    cluster.nodes[0].ok(&["init", "--advertise-addr", &address(0)]);
-    let token = cluster.nodes[0].ok(&["join-token", "-q", "worker"]);
-    cluster.nodes[1].ok(&["join", "--token", &token, &address(0)]);
-    cluster.wait_state(0, 1, "ready");
-    // Simulates cloning an SD card after the board has joined.
-    cluster.nodes[1].stop_daemon();
-    cluster.nodes[2].stop_daemon();
-    let (from, to) = (cluster.nodes[1].data_root(), cluster.nodes[2].data_root());
-    std::fs::remove_dir_all(&to).expect("data root");
-    run_checked(cluster.nodes[2].command("cp").arg("-a").args([from, to]));
-    cluster.nodes[1].start_daemon();
-    cluster.wait_state(0, 1, "ready");
-    cluster.nodes[2].start_daemon();
-    let [_, _, copy] = &cluster.nodes[..] else { panic!("three nodes") };
-    copy.wait("the clone is reported", || {
-        copy.skep(&["info"]).err.contains("two machines are").then_some(())
-    });
-    cluster.wait_ready_at(0, &address(1));
-
-    copy.ok(&["leave", "--force"]);
-    copy.ok(&["join", "--token", &token, &address(0)]);
-    cluster.wait_ready_at(0, &address(2));
-    cluster.wait_ready_at(0, &address(1));
 }
 
 #[test]

@@ -51,6 +51,7 @@ impl World {
             advertise: it.advertise(),
             description: it.description(),
             feature_level: it.feature_level,
+            instance: 0,
             fence: it.worker().expect("the daemon runs").fence(),
             restarted: !std::mem::replace(&mut it.process.has_registered, true),
         };
@@ -171,6 +172,7 @@ impl World {
             | dio::Output::Worker(_)
             | dio::Output::UpdateAddress(..)
             | dio::Output::NodeRemoved => unreachable!("the node keeps these"),
+            dio::Output::CloneRefused(..) => {}
             dio::Output::FetchLocalState(node) => self.fetch_local_state(leader, node),
             // Simulated nodes can always find the managers, and those of a backup never return.
             dio::Output::Announce(_) | dio::Output::CompareEpochs(_) => {}

@@ -2,7 +2,9 @@
 
 use skep_base::duration::format_duration;
 use skep_base::units::human_size_3;
-use skep_model::engine::diagnosis::{KIND_DISK, KIND_PORT, KIND_STALLED, Membership};
+use skep_model::engine::diagnosis::{
+    KIND_DISK, KIND_NO_MANAGER, KIND_PORT, KIND_STALLED, Membership,
+};
 use skep_model::host_network::{IPV4_CHECK, no_ipv4, small_path_mtu};
 use skep_model::problem::Problem;
 use skep_model::status::warned_service;
@@ -34,7 +36,7 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         disks(&mut findings, &responders);
         problems::of_usage(&mut findings, &responders);
         name_servers(&mut findings, &responders);
-        warnings(&mut findings, &responders);
+        warnings(&mut findings, cluster, &responders);
     }
     for text in &cluster.service_warnings {
         let problem = cluster.details.of(text);
@@ -321,10 +323,13 @@ fn name_servers(findings: &mut Findings, nodes: &[Responder<'_>]) {
     findings.pass("DNS", &format!("the name servers of {} respond", count_nodes(nodes.len())));
 }
 
-fn warnings(findings: &mut Findings, nodes: &[Responder<'_>]) {
+fn warnings(findings: &mut Findings, cluster: &Membership, nodes: &[Responder<'_>]) {
+    // Other rows report these.
+    let is_covered =
+        |kind: &str| kind == KIND_DISK || (kind == KIND_NO_MANAGER && !cluster.has_quorum);
     for (check, is_port) in [("published ports", true), ("node warnings", false)] {
         for (node, report) in nodes {
-            let warnings = report.warnings.iter().filter(|it| it.kind != KIND_DISK);
+            let warnings = report.warnings.iter().filter(|it| !is_covered(&it.kind));
             for warning in warnings.filter(|it| (it.kind == KIND_PORT) == is_port) {
                 let verdict = match health::node::is_problem(warning) {
                     true if warning.kind == KIND_STALLED => Verdict::Problem,

@@ -13,6 +13,7 @@ use skep_model::engine::node::Node;
 use skep_model::engine::project::{ProjectChange, ProjectGroup, ProjectState};
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::Standby;
+use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::DataStatus;
 use skep_model::label;
 use skep_model::problem::Problem;
@@ -128,6 +129,18 @@ fn runs_elsewhere(service: &Service, tasks: &[ObservedTask], to: &Target) -> boo
     })
 }
 
+/// Why a standby cannot make a switchover, and the way out.
+fn without_last_round(standby: &Standby) -> Problem {
+    let problem = standby.details.of(&standby.problem);
+    if !problem.remedy.is_empty() || standby.state == StandbyState::Incomplete {
+        return problem;
+    }
+    problem.separated_by(". ").mention(
+        "To continue from the standby's copy, which may lack the last writes, run",
+        format!("skep volume promote {}", standby.name.argument()),
+    )
+}
+
 /// Also checks the target's disks.
 fn describe_data(
     groups: &[&ProjectGroup],
@@ -139,10 +152,8 @@ fn describe_data(
     let (mut all, mut needs, host) = (Vec::new(), Vec::new(), &to.name);
     for group in groups {
         let standby = standbys.iter().find(|it| switches(group, it));
-        if let Some(Standby { problem, details, .. }) =
-            standby.filter(|it| !it.can_copy && !it.problem.is_empty())
-        {
-            return Err(plain(details.of(problem)));
+        if let Some(standby) = standby.filter(|it| !it.can_copy && !it.problem.is_empty()) {
+            return Err(plain(without_last_round(standby)));
         }
         let sizes = match standby {
             Some(_) => vec![0; group.roots.len()],

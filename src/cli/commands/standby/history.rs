@@ -16,6 +16,7 @@ use crate::commands::service::logs::parse_time;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::message::{own_names, with_own_names};
+use crate::node_warnings::check_can_restart;
 use crate::output::age;
 use crate::output::format::{Listing, Row, row};
 use crate::output::standby::last_error;
@@ -131,6 +132,11 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
         return ctx.print_line(new);
     }
     let standby = find(&ctx.client, &name, node)?;
+    let remedy = Problem::default().mention(
+        "copy the restore point into a new volume with",
+        format!("skep volume restore --at TIME --into NEW {}", name.argument()),
+    );
+    check_can_restart(&ctx.client, [standby.holder_id.as_str()], remedy)?;
     let mut reverted = Vec::new();
     for member in &standby.data {
         let points = Points::fetch(&ctx.client, member, Some(&standby.node_id))?.all;

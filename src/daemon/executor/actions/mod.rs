@@ -26,11 +26,11 @@ use skep_host::runtime::{ContainerInputs, ExitRecord, ImageView, Netns, Runtime,
 use skep_host::secrets::sealed_copies::SealedCopies;
 use skep_logic::worker::io::{Action, Exit, Outcome, PersistedTask, Prepare};
 use skep_model::cluster::Fence;
+use skep_model::data_name::DataName;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
 use skep_model::local_data::DataLabels;
-use skep_model::node::NodeDescription;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
 use skep_model::security::registry_auth::RegistryAuth;
@@ -40,6 +40,7 @@ use skep_os::clock::Clock;
 use skep_os::disk::layout::DataRoot;
 
 pub(crate) use self::recovery::RecoveredTasks;
+use crate::defects;
 use crate::executor::health;
 use crate::executor::host_settings::HostSettings;
 use crate::executor::lanes::MissingImage;
@@ -59,7 +60,6 @@ pub(crate) struct ActionRunner {
     net: Arc<Net>,
     pub(crate) sealed: Arc<SealedCopies>,
     pub(super) host_settings: Arc<HostSettings>,
-    description: NodeDescription,
     clock: Clock,
     boot_id: String,
     /// Set when the node leaves; nothing is created afterwards.
@@ -112,7 +112,6 @@ impl ActionRunner {
             net: Arc::clone(&host.net),
             sealed: Arc::clone(&host.sealed),
             host_settings: Arc::new(HostSettings::new(host)),
-            description: host.info.description.clone(),
             clock: host.clock,
             boot_id,
             closed: AtomicBool::new(false),
@@ -135,9 +134,15 @@ impl ActionRunner {
     }
 
     /// Executes one action and writes the task record concurrently. `Clean` and `Persist` fail if
-    /// the write fails, because the task's address is reported free afterwards.
+    /// the write fails, because the task's address is reported free afterwards. On a read-only data
+    /// root they succeed, so that the data can leave it. Its records then count as those of a dead
+    /// node do.
     pub(crate) fn perform(&self, task: TaskId, work: Work) -> ActionResult {
         if let Action::Prepare(prepare) = &work.action {
+            if let Some(defect) = defects::blocking(self.data.path()) {
+                let cause = defect.describe_data_root(self.data.path());
+                return ActionResult::Finished(StepError::host(cause).into());
+            }
             match self.missing_image(&prepare.container.image) {
                 Ok(None) => {}
                 Ok(Some(image)) => return ActionResult::NeedsImage(image, work),
@@ -164,7 +169,8 @@ impl ActionRunner {
                 Ok(()) => result,
                 Err(error) => {
                     log::warn!("cannot write the record of task {task}: {}", error.err);
-                    if needs_record { result.and(Err(error)) } else { result }
+                    let fails = needs_record && !self.runtime.is_read_only();
+                    if fails { result.and(Err(error)) } else { result }
                 }
             }
         });
@@ -339,7 +345,7 @@ impl ActionRunner {
         }
         let on_host = prepare.task.spec.uses_host_network();
         if container.hostname.is_empty() {
-            container.hostname = default_hostname(&prepare.task, &self.net, &self.description);
+            container.hostname = default_hostname(&prepare.task, &self.net);
         }
         let etc_hosts = hosts(prepare, &container.hostname, self.net.names().gateway);
         Ok(ContainerInputs {
@@ -381,6 +387,9 @@ impl ActionRunner {
                 .check_binds(task, mounts, &claimed)
                 .map_err(|error| StepError::starting(error.into()))?;
             self.connect_at_start(&record)?;
+            for problem in defects::of_task(&self.data_store, &record.task, DataName::is_bind) {
+                log::warn!("{problem}");
+            }
         }
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));
         let started = self.runtime.start_before(task, deadline).map_err(StepError::starting)?;

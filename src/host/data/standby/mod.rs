@@ -33,6 +33,7 @@ use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::standby::{NodeAction, NodeRequest, ReportedCopy, Round};
+use skep_os::file_system::FileSystem;
 use skep_transfer::replica::{Member, Members, Memory, Reception, Replica};
 use skep_transfer::rounds::counters::Counters;
 use skep_transfer::rounds::exchange::{self, RoundMessage};
@@ -444,17 +445,7 @@ fn reserve() -> u64 {
 
 /// Fails if the file system is read-only. Writes nothing.
 fn check_writable(path: &Path) -> Result<(), PassError> {
-    use rustix::fs::{Access, access, major, minor, stat};
-    // After an error, newer kernels stop ext4 without marking the mount as read-only.
-    let is_stopped = stat(path).is_ok_and(|stat| {
-        let device = format!("{}:{}", major(stat.st_dev), minor(stat.st_dev));
-        let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let mounts = table.lines().filter(|line| line.split(' ').nth(2) == Some(&device));
-        let mut options =
-            mounts.filter_map(|line| line.rsplit(' ').next()).flat_map(|it| it.split(','));
-        options.any(|it| matches!(it, "emergency_ro" | "shutdown"))
-    });
-    if is_stopped || access(path, Access::WRITE_OK) == Err(rustix::io::Errno::ROFS) {
+    if FileSystem::of(path).is_ok_and(|it| it.is_read_only) {
         return Err(PassError::Failed(
             Problem::new(format!("the file system of {path:?} is read-only")).about(path.display()),
         ));

@@ -51,6 +51,7 @@ impl Session<'_> {
             Some(_) => return Err(refusal("this move has already ended")),
         }
         let transfers = &self.volumes.transfers;
+        self.volumes.check_can_receive(self.name)?;
         self.check_name_is_free()?;
         let staging = transfers.staging(self.name);
         let beside = self.name.is_bind().then(|| bind::staging(self.name)).transpose()?;

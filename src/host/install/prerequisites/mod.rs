@@ -13,11 +13,12 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::sys::statvfs::statvfs;
 use skep_base::error_chain;
 use skep_base::units::human_size;
 use skep_model::host_network::{IPV4_CHECK, no_ipv4};
 
+use crate::data::defect::Defect;
 use crate::install::systemd;
 use crate::net::probe::{self, ProbeResults};
 use crate::net::{NftError, address};
@@ -76,17 +77,10 @@ impl Finding {
 /// the port checks, which fail while a daemon is running. Requires root.
 #[must_use]
 pub fn run_checks(data_root: &Path, with_ports: bool) -> Vec<Finding> {
-    let directory = data_root.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
     let names = nix::sys::utsname::uname();
     let release = names.map(|names| names.release().to_string_lossy().into_owned());
-    let mut findings = vec![
-        check_kernel(&release.unwrap_or_default()),
-        check_disk(directory),
-        check_overlay(directory),
-    ];
-    if data_root.join("node/identity").exists() {
-        findings.iter_mut().for_each(downgrade_disk_failure);
-    }
+    let mut findings = vec![check_kernel(&release.unwrap_or_default())];
+    findings.extend(check_data_root(data_root));
     check_cgroups(&mut findings);
     check_runc(&mut findings);
     findings.extend(check_apparmor());
@@ -141,6 +135,30 @@ fn check_program(exe: &Path) -> Finding {
     Finding::new("program", Verdict::Warning, detail)
 }
 
+/// The rows `disk` and `overlayfs`.
+fn check_data_root(data_root: &Path) -> [Finding; 2] {
+    let directory = data_root.ancestors().find(|path| path.is_dir()).unwrap_or(Path::new("/"));
+    let is_node = data_root.join("node/identity").exists();
+    let mut findings = [check_disk(directory), check_overlay(directory)];
+    if is_node {
+        findings.iter_mut().for_each(downgrade_disk_failure);
+    }
+    let Some(defect) = Defect::of_data_root(data_root) else { return findings };
+    // A new node has nothing to rescue.
+    let problem = match defect {
+        Defect::ReadOnly if !is_node => defect.with_relocation(data_root),
+        _ => defect.in_data_root(data_root),
+    };
+    let [disk, overlay] = &mut findings;
+    if defect.blocks_tasks() {
+        *disk = Finding::new("disk", Verdict::Failed, problem.to_string());
+        *overlay = Finding::new("overlayfs", Verdict::Warning, "not tested on this data root");
+    } else if disk.verdict != Verdict::Failed {
+        *disk = Finding::new("disk", Verdict::Warning, problem.to_string());
+    }
+    findings
+}
+
 /// Downgrades disk failures to warnings. An existing node must start on a full disk, so that it can
 /// be used to free space.
 fn downgrade_disk_failure(finding: &mut Finding) {
@@ -169,9 +187,6 @@ fn check_disk(directory: &Path) -> Finding {
         Ok(mount) => mount,
         Err(error) => return Finding::from_result::<&str, _>("disk", Err(error)),
     };
-    if mount.flags().contains(FsFlags::ST_RDONLY) {
-        return Finding::new("disk", Verdict::Failed, format!("{path} is read-only"));
-    }
     #[allow(clippy::useless_conversion, reason = "they are 32 bits wide on some targets")]
     let bytes =
         u64::from(mount.blocks_available()).saturating_mul(u64::from(mount.fragment_size()));

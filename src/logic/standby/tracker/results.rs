@@ -138,9 +138,9 @@ impl Tracker {
     }
 
     fn record_disk_check(&mut self, now: Time, error: Option<Problem>) {
-        let has_recovered = error.is_none() && self.health.disk_error().is_some();
-        if has_recovered {
-            // The rounds have failed for the same reason, and need not wait for their delay.
+        if error.is_some() != self.health.disk_error().is_some() {
+            // A disk that has just turned read-only may not stay readable for long. After a repair,
+            // rounds that have failed for the same reason need not wait for their delay.
             self.rounds.due = now;
         }
         self.health.set_disk_error(now, error);

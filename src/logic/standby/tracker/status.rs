@@ -10,7 +10,8 @@ use crate::standby::io::Status;
 impl Tracker {
     pub(in crate::standby) fn status(&self, now: Time) -> Status {
         let mut problems = self.round_problems();
-        let can_copy = problems.is_empty();
+        // Rounds still work from a disk that has turned read-only.
+        let can_copy = self.waiting.is_none() && self.rounds.error().is_none();
         let mut destination_problem = None;
         if self.record.phase == Phase::Copying {
             destination_problem = self.destination.problem().cloned();

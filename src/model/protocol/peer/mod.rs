@@ -254,6 +254,9 @@ pub struct Registration {
     /// The highest fence that the node has accepted. It shows whether the store is older.
     #[serde(with = "Advisory::<7>")]
     pub fence: crate::cluster::Fence,
+    /// A random number for each start of the daemon. It tells clones apart behind one address.
+    #[serde(with = "Advisory::<13>")]
+    pub instance: u64,
 }
 
 /// A session update from the leader, other than assignments.

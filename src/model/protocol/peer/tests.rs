@@ -95,6 +95,7 @@ fn messages() -> Vec<Message> {
             advertise: ":2377".into(),
             restarted: false,
             fence: Default::default(),
+            instance: 0,
         }),
         Message::Part(vec![10]),
         Message::Restarting,
@@ -254,6 +255,7 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
             advertise: ":2377".into(),
             restarted,
             fence: Default::default(),
+            instance: 0,
         })
     };
     let mut text = String::new();
@@ -267,6 +269,31 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
     expect_test::expect![[r#"
         0f010100080000000103053a32333737
         0f010101090000000103053a3233373701
+    "#]]
+    .assert_eq(&text);
+}
+
+#[test]
+fn the_instance_reaches_only_peers_at_level_13() {
+    let register = |instance| {
+        let (description, advertise, fence) = (vec![3], String::new(), Default::default());
+        Message::Register(Registration {
+            description,
+            advertise,
+            restarted: false,
+            fence,
+            instance,
+        })
+    };
+    let mut text = String::new();
+    for (level, received) in [(12, 0), (13, 9)] {
+        let mut bytes = Vec::new();
+        register(9).encode_into(level, &mut bytes).unwrap();
+        let (frame, _) = wire::split(&bytes, limit(kinds::PEER_REGISTER)).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), register(received));
+        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+    }
+    expect_test::expect![[r#"
     "#]]
     .assert_eq(&text);
 }

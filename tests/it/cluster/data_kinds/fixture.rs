@@ -132,13 +132,20 @@ impl Site {
 
     /// The rows of `check --cluster` about projects and standbys that fail the strict check.
     pub(super) fn problems(&self) -> String {
+        self.problems_in(&["projects", "standbys"])
+    }
+
+    /// The same for the warnings of the nodes.
+    pub(super) fn node_problems(&self) -> String {
+        self.problems_in(&["node warnings"])
+    }
+
+    fn problems_in(&self, checks: &[&str]) -> String {
         let report = self.try_run("check --cluster --format json").out;
         let report: serde_json::Value = serde_json::from_str(&report).unwrap();
         let rows = report["Checks"].as_array().unwrap().iter();
-        let rows = rows.filter(|it| {
-            it["Problem"] == true
-                && ["projects", "standbys"].iter().any(|name| it["Check"] == *name)
-        });
+        let rows = rows
+            .filter(|it| it["Problem"] == true && checks.iter().any(|name| it["Check"] == *name));
         Vec::from_iter(rows.map(|it| it["Detail"].as_str().unwrap())).join("\n")
     }
 

@@ -19,6 +19,7 @@ mod project_backup;
 mod project_commands;
 mod project_files;
 mod project_folder;
+mod read_only;
 mod rehearsal;
 mod removal;
 mod replaced_edits;
@@ -26,6 +27,7 @@ mod restored_images;
 mod rows;
 mod standby_contents;
 mod takeover;
+mod volatile;
 
 use self::fixture::{PI1, Site};
 
@@ -96,7 +98,11 @@ impl Kind {
 
 impl Site {
     fn with_all_kinds(nodes: usize) -> Self {
-        let site = Self::new(nodes);
+        Self::new(nodes).deploy_all_kinds()
+    }
+
+    fn deploy_all_kinds(self) -> Self {
+        let (nodes, site) = (self.cluster.nodes.len(), self);
         site.compose_file(&KINDS.map(|kind| kind.definition(kind.source)));
         // The rows do not depend on where new data goes.
         let set_workers = |state| {

@@ -6,6 +6,7 @@
 use skep_base::collections::BTreeSet;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::service::Service;
+use skep_model::problem::Problem;
 use skep_model::project_record::HISTORY_LEVEL;
 
 use crate::attach::signals;
@@ -16,6 +17,7 @@ use crate::deploy::apply::stop;
 use crate::deploy::cluster;
 use crate::deploy::deployed::Deployed;
 use crate::error::{CliError, plain};
+use crate::node_warnings::check_can_restart;
 use crate::update_lock::try_lock_backup;
 
 /// Starts the services that an interrupted backup has left stopped. A failure is only a warning,
@@ -66,6 +68,9 @@ pub(super) fn while_stopped(
     if active.is_empty() {
         return work(ctx).map(Ok);
     }
+    let running = tasks.iter().filter(|task| task.verdict.has_process());
+    let remedy = Problem::default().advise("repeat the backup without --stop");
+    check_can_restart(&ctx.client, running.map(|task| task.node_id.as_str()), remedy)?;
     if feature_level(&ctx.client)? < HISTORY_LEVEL {
         ctx.print_error(&format!(
             "WARNING: below feature level {HISTORY_LEVEL}, a power cut during this backup leaves the \

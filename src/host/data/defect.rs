@@ -1,0 +1,152 @@
+//! File systems that cannot keep the data root or a service's data, and their remedies.
+//!
+//! A tmpfs that the user has mounted for the purpose is no defect.
+
+use std::path::Path;
+
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
+use skep_os::file_system::FileSystem;
+
+use super::error::DataError;
+use super::fs_timeout;
+use super::volume::Volumes;
+
+/// A tmpfs at one of these mount points is part of a volatile system, and no scratch space.
+const SYSTEM_MOUNT_POINTS: [&str; 3] = ["/", "/var", "/var/lib"];
+
+/// Why a file system is unfit for data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    ReadOnly,
+    /// A container's writable layer cannot be on an overlay. Only a data root has this defect.
+    Overlay,
+    InMemory,
+}
+
+impl Defect {
+    /// The defect of a data root, which need not exist yet.
+    #[must_use]
+    pub fn of_data_root(path: &Path) -> Option<Self> {
+        let found = inspect(path)?;
+        if found.is_read_only {
+            Some(Self::ReadOnly)
+        } else if found.is_overlay {
+            Some(Self::Overlay)
+        } else {
+            let is_dedicated = || path.canonicalize().is_ok_and(|it| it == found.mount_point);
+            (found.is_in_memory && !is_dedicated()).then_some(Self::InMemory)
+        }
+    }
+
+    /// The defect of the directory of a volume, or of a bind source.
+    pub(super) fn of_data(path: &Path) -> Option<Self> {
+        let found = inspect(path)?;
+        let is_system = SYSTEM_MOUNT_POINTS.iter().any(|it| found.mount_point == Path::new(it));
+        if found.is_read_only {
+            Some(Self::ReadOnly)
+        } else {
+            (found.is_in_memory && (found.is_overlay || is_system)).then_some(Self::InMemory)
+        }
+    }
+
+    /// Whether a node cannot start any task while its data root has this defect.
+    #[must_use]
+    pub const fn blocks_tasks(self) -> bool {
+        !matches!(self, Self::InMemory)
+    }
+
+    /// The problem of a node whose data root has this defect.
+    #[must_use]
+    pub fn in_data_root(self, path: &Path) -> Problem {
+        if self != Self::ReadOnly {
+            return self.with_relocation(path);
+        }
+        Problem::new(self.describe_data_root(path))
+            .separated_by(". ")
+            .mention(
+                "Do not restart this node yet. On a manager, rescue its data with",
+                "skep compose move NODE",
+            )
+            .mention(" or", "skep volume move VOLUME NODE")
+            .mention(", or save it with", "skep compose backup FOLDER")
+            .advise(". Then replace the disk")
+    }
+
+    /// The defect of a data root, and how to choose another one.
+    pub(crate) fn with_relocation(self, path: &Path) -> Problem {
+        Problem::new(self.describe_data_root(path))
+            .mention(
+                "put it on a writable partition, and set \"data-root\" with",
+                "sudoedit /etc/skep/daemon.json",
+            )
+            .mention(". For a read-only root, see", "skep help hardware")
+    }
+
+    /// What is wrong with a data root that has this defect.
+    #[must_use]
+    pub fn describe_data_root(self, path: &Path) -> String {
+        let state = match self {
+            Self::ReadOnly => "is read-only, so no task can start or write to a volume",
+            Self::Overlay => "is on an overlay file system, where no task can start",
+            Self::InMemory => "is in memory, so a reboot discards this node and its volumes",
+        };
+        format!("the data root {} {state}", path.display())
+    }
+
+    /// The problem of a service that writes to data with this defect.
+    #[must_use]
+    pub fn in_data(self, service: &str, name: &DataName) -> Problem {
+        let problem = |state: &str| {
+            Problem::new(format!("service {service} writes to {}, which {state}", name.describe()))
+                .about(service)
+                .about(name)
+        };
+        let problem = match self {
+            Self::ReadOnly => problem("is read-only").mention(
+                "if its disk has failed, rescue the data on a manager with",
+                "skep compose move NODE",
+            ),
+            Self::Overlay | Self::InMemory => problem("is in memory and is lost in a reboot")
+                .advise("mount a writable partition there, or use a named volume"),
+        };
+        problem.mention(
+            ". If the service only reads it, add :ro to the mount and run",
+            "skep compose up -d",
+        )
+    }
+}
+
+fn inspect(path: &Path) -> Option<FileSystem> {
+    let warn = |err: &_| log::warn!("cannot find the file system of {path:?}: {err}");
+    FileSystem::of(path).inspect_err(warn).ok()
+}
+
+impl Volumes {
+    /// The defect of a volume or a bind source. `None` also if its file system does not respond.
+    #[must_use]
+    pub fn defect(&self, name: &DataName) -> Option<Defect> {
+        let path = self.location(name);
+        let description = format!("the file system of {name}");
+        fs_timeout::run(&path.clone(), name, &description, move || Ok(Defect::of_data(&path)))
+            .ok()?
+    }
+
+    /// Fails if this node could not run the services of this data, or would lose it in a reboot.
+    pub(super) fn check_can_receive(&self, name: &DataName) -> Result<(), DataError> {
+        let data_root = &self.mounter.data_root;
+        let refuse = |problem: Problem| Err(DataError::Volume(problem));
+        match Defect::of_data_root(data_root) {
+            Some(Defect::ReadOnly) => {
+                return refuse(Defect::ReadOnly.describe_data_root(data_root).into());
+            }
+            Some(defect) => return refuse(defect.in_data_root(data_root)),
+            None => {}
+        }
+        if self.defect(name) != Some(Defect::InMemory) {
+            return Ok(());
+        }
+        let cause = format!("{} would be in memory, and lost in a reboot", name.describe());
+        refuse(Problem::new(cause).about(name).advise("mount a writable partition there"))
+    }
+}

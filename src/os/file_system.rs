@@ -1,0 +1,144 @@
+//! Finds out whether the file system of a path accepts writes, and keeps them across a reboot.
+//!
+//! Nothing here writes to the file system.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::{NixPath, libc};
+use skep_archive::mounts::{MOUNTINFO, column, resolve};
+
+/// The mount options of a file system that refuses writes. After an error, newer kernels stop ext4
+/// without the option `ro`.
+const READ_ONLY_OPTIONS: [&str; 3] = ["ro", "emergency_ro", "shutdown"];
+
+const MEMORY_TYPES: [&str; 3] = ["ramfs", "rootfs", "tmpfs"];
+const MEMORY_DEVICES: [&str; 2] = ["/dev/ram", "/dev/zram"];
+
+/// The file system that has a path, or that would have it once it is created.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FileSystem {
+    pub mount_point: PathBuf,
+    pub is_read_only: bool,
+    pub is_overlay: bool,
+    /// An overlay counts unless its upper layer is on a mounted disk.
+    pub is_in_memory: bool,
+}
+
+impl FileSystem {
+    /// May block if the file system does not respond.
+    ///
+    /// # Errors
+    /// When the kernel's mount table cannot be read.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let path = resolve(path);
+        let mut found = Self::from_table(&path, &std::fs::read(MOUNTINFO)?);
+        found.is_read_only |= is_shut_down(&path);
+        Ok(found)
+    }
+
+    fn from_table(path: &Path, mountinfo: &[u8]) -> Self {
+        let mounts =
+            Vec::from_iter(mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse));
+        let Some(mount) = find(path, &mounts) else { return Self::default() };
+        let is_overlay = mount.kind == "overlay";
+        let upper = mount.options.iter().find_map(|option| option.strip_prefix("upperdir="));
+        let is_in_memory = match upper.filter(|_| is_overlay) {
+            // An initramfs may have hidden the layer. Its path then leads to the overlay itself.
+            Some(upper) => find(Path::new(upper), &mounts)
+                .is_none_or(|layer| layer.kind == "overlay" || layer.is_in_memory()),
+            None => mount.is_in_memory(),
+        };
+        Self {
+            mount_point: mount.point.clone(),
+            is_read_only: mount.options.iter().any(|it| READ_ONLY_OPTIONS.contains(&it.as_str())),
+            is_overlay,
+            is_in_memory,
+        }
+    }
+}
+
+/// A line of `mountinfo`.
+struct Mount {
+    point: PathBuf,
+    kind: String,
+    source: String,
+    /// Those of the mount, and those of its file system.
+    options: Vec<String>,
+}
+
+impl Mount {
+    fn parse(line: &[u8]) -> Option<Self> {
+        let separator = line.windows(3).position(|it| it == b" - ")?;
+        let (mount, file_system) = (&line[..separator], &line[separator + 3..]);
+        let field = |fields, index| {
+            column(fields, index).pop().unwrap_or_default().to_string_lossy().into_owned()
+        };
+        let options = format!("{},{}", field(mount, 5), field(file_system, 2));
+        Some(Self {
+            point: column(mount, 4).pop()?,
+            kind: field(file_system, 0),
+            source: field(file_system, 1),
+            options: options.split(',').map(str::to_owned).collect(),
+        })
+    }
+
+    fn is_in_memory(&self) -> bool {
+        MEMORY_TYPES.contains(&self.kind.as_str())
+            || MEMORY_DEVICES.iter().any(|prefix| self.source.starts_with(prefix))
+    }
+}
+
+/// The newest mount at or above `path` hides the others. The root may be listed late.
+fn find<'a>(path: &Path, mounts: &'a [Mount]) -> Option<&'a Mount> {
+    let above = mounts.iter().filter(|mount| path.starts_with(&mount.point));
+    above.max_by_key(|mount| mount.point.parent().is_some())
+}
+
+/// XFS, and ext4 in Linux 6.6 to 6.14, shut down after an error without any mount option. They then
+/// refuse to read even an extended attribute that does not exist.
+fn is_shut_down(path: &Path) -> bool {
+    let result = path.with_nix_path(|path| {
+        // SAFETY: both strings end with a null byte, and with a size of 0 nothing is written.
+        let size = unsafe {
+            libc::getxattr(path.as_ptr(), c"user.skep.absent".as_ptr(), std::ptr::null_mut(), 0)
+        };
+        Errno::result(size)
+    });
+    result == Ok(Err(Errno::EIO))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mounts_are_classified() {
+        let table = b"\
+            1 0 0:1 / /media/root-rw rw - tmpfs tmpfs-root rw\n\
+            2 0 0:2 / / rw shared:1 - overlay root rw,lowerdir=/ro,upperdir=/media/root-rw/overlay\n\
+            3 2 8:1 / /my\\040data rw - ext4 /dev/sda1 rw,errors=remount-ro\n\
+            4 2 8:2 / /failed rw - ext4 /dev/sda2 rw,errors=remount-ro,emergency_ro\n\
+            5 2 8:3 / /aborted rw - btrfs /dev/sda3 ro\n\
+            6 2 8:1 /x /view ro,noatime - ext4 /dev/sda1 rw\n\
+            7 2 0:3 / /kept rw - overlay kept rw,upperdir=/my\\040data/upper\n\
+            8 2 0:4 / /hidden rw - overlay hidden rw,upperdir=/initramfs/upper\n\
+            9 2 9:0 / /var/log rw - ext4 /dev/zram1 rw\n";
+        for (path, point, [is_read_only, is_overlay, is_in_memory]) in [
+            ("/home/pi", "/", [false, true, true]),
+            ("/media/root-rw/x", "/media/root-rw", [false, false, true]),
+            ("/my data/skep", "/my data", [false, false, false]),
+            ("/failed", "/failed", [true, false, false]),
+            ("/aborted/x", "/aborted", [true, false, false]),
+            ("/view", "/view", [true, false, false]),
+            ("/kept/x", "/kept", [false, true, false]),
+            ("/hidden", "/hidden", [false, true, true]),
+            ("/var/log/x", "/var/log", [false, false, true]),
+        ] {
+            let mount_point = point.into();
+            let expected = FileSystem { mount_point, is_read_only, is_overlay, is_in_memory };
+            assert_eq!(FileSystem::from_table(Path::new(path), table), expected, "{path}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! A node whose card has turned read-only is reported and gets no tasks, and its data can leave it.
+
+use std::fs::{self, File};
+use std::process::Command;
+
+use super::KINDS;
+use super::fixture::{PI1, PI2, PI3, Site};
+use crate::cluster::task_nodes;
+use crate::node::{Node, run_checked};
+
+/// The directories of a node that are on its card: the data root, and the disk behind `~`.
+const CARD: [&str; 2] = ["data", "disk"];
+
+fn node_on_card() -> Node {
+    Node::start_prepared(&[], |dir| {
+        for name in CARD {
+            let (image, point) = (dir.join(format!("{name}.img")), dir.join(name));
+            File::create(&image).unwrap().set_len(3 << 30).unwrap();
+            fs::create_dir(&point).unwrap();
+            let script = r#"mkfs.ext4 -qF -J size=4 -E lazy_itable_init=1 "$1" &&
+                mount -o loop,errors=remount-ro,noinit_itable "$1" "$2""#;
+            run_checked(Command::new("sh").args(["-c", script, "sh"]).args([image, point]));
+        }
+    })
+}
+
+/// Imitates a write error.
+fn fail_card(node: &Node) {
+    for name in CARD {
+        run_checked(Command::new("mount").args(["-o", "remount,abort"]).arg(node.dir.join(name)));
+    }
+}
+
+/// All kinds of data are on pi2, which has a card.
+fn site(count: usize) -> Site {
+    let nodes = (0..count).map(|n| if n == PI2 { node_on_card() } else { Node::start() });
+    let site = Site::from_nodes(nodes.collect()).deploy_all_kinds();
+    site.run("compose move pi2");
+    site.write_all(PI2, "second");
+    site
+}
+
+fn containers(site: &Site) -> String {
+    site.run("service ps -q --filter desired-state=running app_named app_relative").out
+}
+
+#[test]
+fn a_read_only_node_is_reported_and_gets_no_new_task() {
+    let site = site(2);
+    let worker = &site.cluster.nodes[PI2];
+    assert_eq!(site.node_problems(), "");
+    fail_card(worker);
+    let cause = format!("the data root {} is read-only", worker.data_root().display());
+    let info = worker.skep(&["info"]).err;
+    assert!(info.contains(&cause) && info.contains("skep compose move NODE"), "{info}");
+    assert!(
+        info.contains(&site.expand("app_absolute writes to bind source \"~/files\"")),
+        "{info}"
+    );
+    assert!(worker.fails(&["check"]).out.contains(&cause));
+    assert!(site.node_problems().contains("is read-only"));
+
+    site.run("service create -q --name web --replicas 6 skep/hello");
+    assert_eq!(task_nodes(site.node(), "web"), vec![site.cluster.id(PI1); 6]);
+    site.run("service create -q --name db --mount src=fresh,dst=/data skep/hello");
+    let running = site.run("service ps -q db").out;
+    let refusal = site.fails("volume move fresh pi2");
+    assert!(refusal.contains(&cause), "{refusal}");
+    assert_eq!(site.run("service ps -q db").out, running);
+    site.run("service create -d --name pinned --constraint node.hostname==pi2 skep/hello");
+    site.node().wait("the scheduler names the cause", || {
+        let error = site.run("service ps --no-trunc --format {{.Error}} pinned").out;
+        error.contains("data root read-only or on an overlay on 1 node").then_some(())
+    });
+}
+
+#[test]
+fn data_is_rescued_from_a_read_only_node() {
+    let site = site(2);
+    fail_card(&site.cluster.nodes[PI2]);
+    let running = containers(&site);
+    let refusal = site.fails("compose backup --stop ~/backup");
+    assert!(
+        refusal.contains("nothing was stopped") && refusal.contains("without --stop"),
+        "{refusal}"
+    );
+    site.run("compose backup ~/backup");
+    site.run("volume export -o ~/data.tar app_data");
+    site.fails("volume import --replace -i ~/data.tar app_data");
+    assert_eq!(containers(&site), running);
+    site.assert_all_serve(PI2, "second");
+
+    site.run("volume move app_data pi1");
+    site.run("compose move pi1");
+    site.assert_all_serve(PI1, "second");
+    site.write_all(PI1, "third");
+    site.run("compose down");
+}
+
+#[test]
+fn a_standby_takes_over_from_a_read_only_node_and_no_restore_stops_its_services() {
+    let site = site(2);
+    site.run("compose standby add --node pi1 --interval 1s --max-pause 20s");
+    site.write_all(PI2, "third");
+    fail_card(&site.cluster.nodes[PI2]);
+    let running = containers(&site);
+    let refusal = site.fails("volume restore --at 0s app_data");
+    assert!(refusal.contains("read-only"), "{refusal}");
+    assert_eq!(containers(&site), running);
+    site.run("compose move pi1");
+    site.assert_all_serve(PI1, "third");
+}
+
+#[test]
+fn a_read_only_manager_is_reported_and_its_data_is_rescued() {
+    let mut site = site(3);
+    site.run("node promote pi2 pi3");
+    site.wait_for_output("node ls --format {{.ManagerStatus}}", "Leader\nReachable\nReachable\n");
+    fail_card(&site.cluster.nodes[PI2]);
+    for manager in [PI1, PI2, PI3] {
+        site.manager = manager;
+        assert!(site.node_problems().contains("is read-only"));
+    }
+    site.manager = PI2;
+    site.run("compose -p app move pi1");
+    site.manager = PI1;
+    site.assert_all_serve(PI1, "second");
+}
+
+#[test]
+fn a_read_only_sole_manager_refuses_a_move_and_exports_its_data() {
+    let site = Site::from_nodes(vec![node_on_card(), Node::start()]).deploy_all_kinds();
+    fail_card(site.node());
+    let running = containers(&site);
+    site.fails("compose move pi2");
+    assert_eq!(containers(&site), running);
+    site.assert_all_serve(PI1, "first");
+    let folder = site.node().dir.join("rescued");
+    site.run(&format!("compose backup {}", folder.display()));
+    let saved = run_checked(Command::new("grep").args(["-rhao", "[a-z]*-first"]).arg(folder));
+    let saved = String::from_utf8(saved.stdout).unwrap();
+    assert!(KINDS.iter().all(|kind| saved.contains(&kind.content("first"))), "{saved}");
+    assert!(site.node_problems().contains("is read-only"));
+}

@@ -1,0 +1,72 @@
+//! Data on an overlay in memory, as on a Raspberry Pi with a protected card, is reported.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::fixture::{PI1, PI2, Site};
+use crate::cluster::task_nodes;
+use crate::node::{Node, run_checked};
+
+/// Covers a directory of the node with an overlay on a tmpfs, and restarts its daemon.
+fn cover(node: &mut Node, directory: &Path) {
+    let script = r#"mkdir "$2" && mount -t tmpfs tmpfs "$2" && mkdir -m 700 "$2/upper" "$2/work" &&
+        mount -t overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work" overlay "$1""#;
+    node.stop_daemon();
+    let layers = node.dir.join("layers");
+    run_checked(Command::new("sh").args(["-c", script, "sh"]).arg(directory).arg(layers));
+    node.start_daemon();
+}
+
+#[test]
+fn a_writable_bind_in_memory_is_reported_until_it_is_read_only() {
+    let mut site = Site::new(1);
+    let disk = site.path(PI1, "~/");
+    cover(&mut site.cluster.nodes[PI1], &disk);
+    site.compose_file(&["db: image: plain, volumes: [./data:/data, logs:/logs]"]);
+    let warning = site.run("compose up -d").err;
+    assert!(warning.contains("./data") && warning.contains("is in memory"), "{warning}");
+    assert!(!warning.contains("logs"), "{warning}");
+    assert!(site.node_problems().contains("is in memory"));
+    assert!(site.run("check").out.contains("is in memory"));
+    site.node().wait_for_log("is in memory");
+
+    site.compose_file(&["db: image: plain, volumes: ['./data:/data:ro', logs:/logs]"]);
+    site.run("compose up -d");
+    assert_eq!(site.node_problems(), "");
+}
+
+#[test]
+fn no_data_moves_into_memory() {
+    let mut site = Site::new(2);
+    let disk = site.path(PI2, "~/");
+    cover(&mut site.cluster.nodes[PI2], &disk);
+    site.cluster.wait_state(PI1, PI2, "ready");
+    site.compose_file(&["db: image: plain, volumes: [./data:/data]"]);
+    site.run("compose up -d");
+    let running = site.run("service ps -q app_db").out;
+    for command in ["compose move pi2", "compose standby add --node pi2"] {
+        let refusal = site.fails(command);
+        assert!(refusal.contains("would be in memory"), "{command}: {refusal}");
+    }
+    assert_eq!(site.run("service ps -q app_db").out, running);
+}
+
+#[test]
+fn a_node_whose_data_root_is_on_an_overlay_is_reported_and_avoided() {
+    let mut site = Site::new(2);
+    let root = site.cluster.nodes[PI2].data_root();
+    cover(&mut site.cluster.nodes[PI2], &root);
+    site.cluster.wait_state(PI1, PI2, "ready");
+    let worker = &site.cluster.nodes[PI2];
+    let check = site.try_run("check --cluster");
+    assert!(site.node_problems().contains("is on an overlay"), "{check:?}");
+    for text in [worker.skep(&["info"]).err, worker.fails(&["check"]).out, check.out] {
+        assert!(text.contains("is on an overlay") && text.contains("\"data-root\""), "{text}");
+    }
+    site.run("service create -q --name web --replicas 4 skep/hello");
+    assert_eq!(task_nodes(site.node(), "web"), vec![site.cluster.id(PI1); 4]);
+    site.compose_file(&["db: image: plain, volumes: [logs:/logs]"]);
+    site.run("compose up -d");
+    assert!(site.fails("compose move pi2").contains("is on an overlay"));
+    site.wait_on("db", PI1);
+}
