@@ -62,7 +62,7 @@ fn a_read_only_node_is_reported_and_gets_no_new_task() {
 
     site.run("service create -q --name web --replicas 6 skep/hello");
     assert_eq!(task_nodes(site.node(), "web"), vec![site.cluster.id(PI1); 6]);
-    site.run("service create -q --name db --mount src=fresh,dst=/data skep/hello");
+    site.run("service create -q --name db --mount src=fresh,dst=/data plain");
     let running = site.run("service ps -q db").out;
     let refusal = site.fails("volume move fresh pi2");
     assert!(refusal.contains(&cause), "{refusal}");
