@@ -176,17 +176,18 @@ fn scheduling_follows_device_hotplug() {
     let path = format!("/dev/skep-test-{}", std::process::id());
     let create = ["service", "create", "-q", "-d", "--name", "cam", "--device", &path];
     node.ok(&[&create[..], &["skep/hello"]].concat());
-    let wait_pending = || {
+    let wait_for_error = |error: &str| {
         node.wait("the missing device is reported", || {
             let table = node.ok(&["service", "ps", "--no-trunc", "cam"]);
-            table.contains("device not available on 1 node").then_some(())
+            table.contains(error).then_some(())
         });
     };
-    wait_pending();
+    wait_for_error("device not available on 1 node");
     let device = TestDevice::new();
     node.wait_running("cam", 1);
     drop(device);
-    wait_pending();
+    wait_for_error("waiting for device");
+    assert_eq!(node.ok(&["service", "ls", "--format={{.Replicas}}"]), "0/1");
 }
 
 #[test]

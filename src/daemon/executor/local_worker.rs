@@ -9,7 +9,7 @@ use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_host::net::address;
 use skep_logic::worker::Worker;
-use skep_logic::worker::io::{Config, Input, Output, RecoveredContainer};
+use skep_logic::worker::io::{Config, Input, Outcome, Output, RecoveredContainer};
 use skep_logic::worker::queue::{self, WorkerQueue};
 use skep_model::node::NodeDescription;
 use skep_model::protocol::control::Identity;
@@ -112,7 +112,7 @@ impl LocalWorker {
         let host_watch = Arc::clone(&runner.host_settings)
             .watch(proxy.address_notifier())
             .or_fatal("cannot start the thread that watches the host")?;
-        let executor = Executor {
+        let mut executor = Executor {
             clock: host.clock,
             actions: ActionPool::new(runner, unrecorded, events),
             proxy,
@@ -123,6 +123,7 @@ impl LocalWorker {
             event_log: Arc::clone(&host.event_log),
             is_closed: false,
         };
+        executor.actions.watch_devices(&running).into_iter().for_each(|input| queue.push(input));
         executor.actions.find_disks(running);
         Ok(Self { queue, executor })
     }
@@ -148,7 +149,13 @@ impl Executor {
             _ if self.is_closed => Vec::new(),
             ExecutorEvent::ActionFinished { task, outcome } => {
                 let outcome = self.actions.action_finished(task, outcome);
-                vec![Input::ActionFinished { task, outcome }]
+                let has_new_watch =
+                    matches!(outcome, Outcome::Started { .. } | Outcome::AwaitsDevice { .. });
+                let mut inputs = vec![Input::ActionFinished { task, outcome }];
+                if has_new_watch {
+                    inputs.extend(self.actions.device_watches.check(task));
+                }
+                inputs
             }
             ExecutorEvent::ImageMissing { image, task, work } => {
                 self.actions.wait_for_image(image, task, work);
@@ -163,11 +170,16 @@ impl Executor {
                 Vec::new()
             }
             ExecutorEvent::DiskLost(disk) => self.actions.disk_watches.lost(&disk),
+            ExecutorEvent::DevicesChanged => self.actions.device_watches.check_all(),
             ExecutorEvent::ProbeFinished { task, result } => {
                 self.actions.probe_finished();
                 vec![Input::ProbeFinished { task, result }]
             }
-            ExecutorEvent::Exited { task, exit } => vec![Input::Exited { task, exit }],
+            ExecutorEvent::Exited { task, exit } => {
+                // A program usually fails on a lost device before the change is reported.
+                let lost = (exit.code != 0).then(|| self.actions.device_watches.check(task));
+                lost.flatten().into_iter().chain([Input::Exited { task, exit }]).collect()
+            }
             ExecutorEvent::RoutesApplied { generation, refused } => {
                 vec![Input::RoutesApplied { generation, refused }]
             }

@@ -1,6 +1,7 @@
 //! Performs the worker's actions on this host: containers, health checks, exec and logs.
 
 pub(super) mod actions;
+mod device_watches;
 mod disk_watches;
 pub mod execs;
 mod health;
@@ -54,6 +55,8 @@ pub enum ExecutorEvent {
         disks: Vec<Mounted>,
     },
     DiskLost(Mounted),
+    /// A device was added or removed.
+    DevicesChanged,
     /// A health check probe finished.
     ProbeFinished {
         task: TaskId,

@@ -20,6 +20,7 @@ use skep_model::protocol::delivery::Contents;
 
 use super::ExecutorEvent;
 use crate::executor::actions::{ActionResult, ActionRunner, Work};
+use crate::executor::device_watches::DeviceWatches;
 use crate::executor::disk_watches::{self, DiskWatches};
 use crate::executor::lanes::{Job, LaneKind, Lanes, MissingImage};
 use crate::executor::mount_waits::MountWaits;
@@ -39,6 +40,7 @@ pub(crate) struct ActionPool {
     pulls: BTreeMap<MissingImage, Arc<AtomicBool>>,
     mount_waits: MountWaits,
     pub(super) disk_watches: DiskWatches,
+    pub(super) device_watches: DeviceWatches,
     running_probes: usize,
     /// Queued probes, at most one per task.
     probes: VecDeque<(TaskId, Probe)>,
@@ -55,6 +57,7 @@ impl ActionPool {
     ) -> Self {
         Self {
             steps,
+            device_watches: DeviceWatches::new(events.clone()),
             events,
             lanes: Lanes::new(),
             pulls: BTreeMap::new(),
@@ -200,7 +203,17 @@ impl ActionPool {
             Outcome::Cleaned | Outcome::Removed => self.disk_watches.remove(task),
             _ => {}
         }
+        let outcome = self.device_watches.update(task, outcome, &self.steps.runtime);
         self.mount_waits.update(task, outcome, &self.events)
+    }
+
+    /// Watches the devices of tasks that were found running. Returns the inputs that stop those
+    /// whose devices have changed while no daemon was running.
+    pub(crate) fn watch_devices(&mut self, tasks: &[TaskId]) -> Vec<Input> {
+        for task in tasks {
+            self.device_watches.watch_running(*task, &self.steps.runtime);
+        }
+        self.device_watches.check_all()
     }
 
     /// Looks up the disks of running tasks in the background, for [`Self::watch_disks`].

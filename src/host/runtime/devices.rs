@@ -39,6 +39,29 @@ pub(super) fn find(spec: &ContainerSpec) -> Result<Vec<DeviceNode>, RuntimeError
     Ok(nodes)
 }
 
+/// The paths of the devices that a `--device` path stands for now.
+pub(super) fn list(source: &str) -> Vec<String> {
+    let (scan, mut nodes) = (DeviceScan { access: "", follow_links: true }, Vec::new());
+    match fs::metadata(source) {
+        Ok(meta) if meta.is_dir() => {
+            let walked = scan.walk(Path::new(source), source.trim_end_matches('/'), &mut nodes);
+            log_err_chain!(debug, walked, "cannot list all devices in {source}");
+        }
+        Ok(meta) => nodes.extend(scan.node(source.to_owned(), &meta)),
+        Err(_) => {}
+    }
+    nodes.into_iter().map(|node| node.path).collect()
+}
+
+/// Whether a `--device` path does not exist, or is a directory without devices.
+#[must_use]
+pub fn is_device_missing(source: &str) -> bool {
+    match fs::metadata(source) {
+        Ok(meta) => meta.is_dir() && list(source).is_empty(),
+        Err(err) => err.kind() == ErrorKind::NotFound,
+    }
+}
+
 /// A symbolic link stands for its target, and a directory for all devices below it.
 fn add_requested(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<(), RuntimeError> {
     let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
@@ -57,7 +80,7 @@ fn add_requested(device: &Device, nodes: &mut Vec<DeviceNode>) -> Result<(), Run
         ))
     };
     let meta = fs::metadata(source).map_err(|err| match err.kind() {
-        ErrorKind::NotFound => failed("no such file or directory"),
+        ErrorKind::NotFound => RuntimeError::NoDevice { path: source.clone() },
         _ => failed(&err.to_string()),
     })?;
     let (search, before) = (DeviceScan { access, follow_links: true }, nodes.len());

@@ -61,6 +61,12 @@ pub enum RuntimeError {
         #[source]
         reason: Problem,
     },
+    /// A `--device` path names no device. The message matches Docker's.
+    #[error(
+        "error gathering device information while adding custom device {path:?}: no such file or \
+         directory"
+    )]
+    NoDevice { path: String },
     /// The spec is invalid or unsupported on this node.
     #[error("{0}")]
     Spec(String),
@@ -97,9 +103,11 @@ impl RuntimeError {
             Self::Runc(text) => {
                 text.contains("no space left") || text.contains("cannot allocate memory")
             }
-            Self::NoRunc { .. } | Self::OldRunc { .. } | Self::Mount { .. } | Self::Spec(_) => {
-                false
-            }
+            Self::NoRunc { .. }
+            | Self::OldRunc { .. }
+            | Self::Mount { .. }
+            | Self::NoDevice { .. }
+            | Self::Spec(_) => false,
         }
     }
 

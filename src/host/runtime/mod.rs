@@ -60,6 +60,7 @@ mod seccomp;
 mod shim_client;
 pub mod signals;
 mod stale_binds;
+mod stale_devices;
 mod standard_files;
 mod stopped_fs;
 mod subpath;
@@ -68,11 +69,13 @@ mod volume_users;
 mod watch;
 
 use cgroup::Cgroups;
+pub use devices::is_device_missing;
 use error::IoContext;
 pub use error::RuntimeError;
 pub use inputs::{ContainerInputs, ImageView, Netns};
 pub use probe::ProbeResult;
 use runc::Runc;
+pub use stale_devices::DeviceSource;
 use watch::Watcher;
 
 pub use self::prepare::check_task_spec;
@@ -211,6 +214,11 @@ impl TaskPaths {
     /// The inodes of the bind sources when the container was created; no file without binds.
     fn bind_sources(&self) -> PathBuf {
         self.exec.join("bind-sources")
+    }
+
+    /// The devices that the container was created with; no file without devices.
+    fn device_sources(&self) -> PathBuf {
+        self.exec.join("device-sources")
     }
 
     fn shim_args(&self) -> PathBuf {

@@ -66,6 +66,7 @@ impl Runtime {
             ignore_not_found(std::fs::remove_file(&stale)).context("remove", &stale)?;
         }
         hit(Point::ContainerFolders);
+        super::stale_devices::record(&paths, &inputs.container.devices)?;
         volume::write_list(&paths.volumes(), &volumes)?;
         self.volumes.transfers().admit_task(task, &volumes)?;
         let api = self.api_mounts(&paths);

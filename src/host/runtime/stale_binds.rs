@@ -53,13 +53,22 @@ impl Runtime {
         if current == recorded || !self.awaits_start(&paths)? {
             return Ok(());
         }
-        // The end of the old container is not the task's exit.
-        self.watcher.unwatch(task);
-        self.stop_shim(task, &paths)?;
-        let exit = paths.exit_record();
-        ignore_not_found(std::fs::remove_file(&exit)).context("remove", &exit)?;
+        self.discard_container(task, &paths)?;
         self.create(task)?;
         std::fs::write(&path, current).context("write", &path)
+    }
+
+    /// Deletes a container that has not started. Its end is not the task's exit.
+    pub(super) fn discard_container(
+        &self,
+        task: TaskId,
+        paths: &TaskPaths,
+    ) -> Result<(), RuntimeError> {
+        self.watcher.unwatch(task);
+        self.stop_shim(task, paths)?;
+        self.runc.delete(&task.to_string())?;
+        let exit = paths.exit_record();
+        ignore_not_found(std::fs::remove_file(&exit)).context("remove", &exit)
     }
 
     /// The file systems in fstab, apart from the root, that have the task's binds and volumes.
@@ -76,7 +85,7 @@ impl Runtime {
         mount_table::listed_mounts_of(&sources).context("read the mount tables for", &path)
     }
 
-    fn awaits_start(&self, paths: &TaskPaths) -> Result<bool, RuntimeError> {
+    pub(super) fn awaits_start(&self, paths: &TaskPaths) -> Result<bool, RuntimeError> {
         let Some(client) = self.connect(paths)? else { return Ok(false) };
         client.hello()?;
         Ok(client.wait_state(SHIM_TIMEOUT, |_| true)?.is_some_and(|it| it.phase == Phase::Created))

@@ -73,18 +73,25 @@ pub(super) fn schedulable_nodes(tx: &mut Transaction<'_>) -> Vec<NodeId> {
 }
 
 /// Whether the service is to have a task on the node. An image that lacks the node's platform does not
-/// remove a running task: it is a failed update, whose new task waits and says why.
+/// remove a running task: it is a failed update, whose new task waits and says why. A missing device
+/// does not remove an up-to-date task, which waits for it.
 fn is_eligible(tx: &mut Transaction<'_>, node: NodeId, spec: &TaskSpec) -> bool {
     if tx.nodes().is_eligible(node, spec) {
         return true;
     }
     let is_running = |task: &Arc<Task>| task.is_active() && task.status.state == TaskState::Running;
-    if !tx.store.tasks_of_global(tx.service().id, node).any(is_running) {
+    let awaits_device = |task: &Arc<Task>| nodes::awaits_device(tx, task) && !tx.is_outdated(task);
+    let tasks = || tx.store.tasks_of_global(tx.service().id, node);
+    let (has_running, has_waiting) = (tasks().any(is_running), tasks().any(awaits_device));
+    if !has_running && !has_waiting {
         return false;
     }
-    let mut any_platform = spec.clone();
-    any_platform.placement.platforms.clear();
-    tx.nodes().is_eligible(node, &any_platform)
+    let mut relaxed = spec.clone();
+    relaxed.placement.platforms.clear();
+    if has_waiting {
+        relaxed.container.devices.clear();
+    }
+    tx.nodes().is_eligible(node, &relaxed)
 }
 
 /// A throwaway task whose spec is used to check node eligibility.

@@ -145,7 +145,7 @@ pub fn reconcile(
         handover::discard_successors(tx);
         handover::replace_leaving(tx);
     }
-    outcome.has_pending = placement::place_tasks(tx);
+    outcome.has_pending = placement::place_tasks(tx) || nodes::has_task_without_device(tx);
     handover::stop_leaving(tx);
     update::park_unplaced(tx, service_state.update.as_mut(), wake);
     restart::promote(tx, service_state, wake);

@@ -3,6 +3,8 @@
 //! * **Drained or unsuitable:** the task is shut down, and its successor waits for that unless the
 //!   two may overlap. A drain leaves a task to the move of its volume, if there is one, and a
 //!   start-first or single Compose replica to [`handover`].
+//! * **Device missing:** the task moves only if another node can run it. Otherwise it waits on its
+//!   node, which needs no manager to start it when the device returns.
 //! * **Disk full:** a task that is still being prepared moves, if a node with space can run it.
 //! * **Removed:** the task is orphaned and replaced immediately. With `on_disconnect=stop`, that
 //!   happens only after the worker's lease, because the node may still be running it.
@@ -53,6 +55,9 @@ pub(crate) const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
 /// How long a job's task may be on a silent node before the leader gives it up.
 pub(super) const JOB_RETURN_TIMEOUT: Span = Span::from_secs(60);
 
+/// The feature level of the first release whose nodes wait for a missing device.
+const DEVICE_WAIT_LEVEL: u32 = 13;
+
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Eviction {
@@ -61,6 +66,8 @@ enum Eviction {
     Drained,
     /// The node no longer meets the task's requirements.
     Unfit,
+    /// The node lacks only a device of the task, and waits for it.
+    DeviceMissing,
     /// The node was removed.
     NodeRemoved,
 }
@@ -118,7 +125,8 @@ pub(super) fn evict(
                     tx.set_desired(*id, TaskState::Shutdown);
                     successor_delay = Some(Span::ZERO);
                 }
-                Eviction::Unfit => {
+                Eviction::DeviceMissing if !placement::has_other_node(tx, &slots, *key, *id) => {}
+                Eviction::Unfit | Eviction::DeviceMissing => {
                     let delay = tx.service().spec.task.restart.delay;
                     // It runs until its worker has stopped it.
                     if let Some(task) = tx.edit(*id) {
@@ -176,14 +184,29 @@ fn check_eviction(tx: &Transaction<'_>, task: &Task) -> Eviction {
         Availability::Drain => Eviction::Drained,
         Availability::Pause => Eviction::Keep,
         Availability::Active
-            if meets_constraints(tx, node, task)
-                && scheduler::has_devices(node, &task.spec)
-                && has_capacity(tx, node, task) =>
+            if !meets_constraints(tx, node, task) || !has_capacity(tx, node, task) =>
         {
-            Eviction::Keep
+            Eviction::Unfit
         }
+        Availability::Active if scheduler::has_devices(node, &task.spec) => Eviction::Keep,
+        Availability::Active if awaits_device(tx, task) => Eviction::DeviceMissing,
         Availability::Active => Eviction::Unfit,
     }
+}
+
+/// Whether the task's node lacks one of its devices, and starts the task when the device returns.
+pub(super) fn awaits_device(tx: &Transaction<'_>, task: &Task) -> bool {
+    let node = task.node.filter(|_| task.is_active() && task.is_assigned());
+    node.and_then(|id| tx.store.node(id)).is_some_and(|node| {
+        node.feature_level() >= DEVICE_WAIT_LEVEL && !scheduler::has_devices(node, &task.spec)
+    })
+}
+
+/// Whether a task of the service waits for a device, and so may move when another node changes.
+pub(super) fn has_task_without_device(tx: &Transaction<'_>) -> bool {
+    let service = tx.service();
+    !service.spec.task.container.devices.is_empty()
+        && tx.store.tasks_of_service(service.id).any(|task| awaits_device(tx, task))
 }
 
 /// Whether the node meets the current constraints, or the task's original ones while an update has

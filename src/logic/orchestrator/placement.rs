@@ -163,11 +163,34 @@ pub(super) fn should_leave_full_disk(
     let is_movable =
         matches!(service.spec.mode, Mode::Replicated { .. }) && restart::may_reschedule(service);
     let Some(task) = tx.task(id).filter(is_stuck).filter(|_| is_movable) else { return false };
-    let mut trial = Task { node: None, ..task.clone() };
-    let hints = SlotHints::new(tx, slots, key, id, false);
-    let node = choose_node(tx, &mut trial, &hints);
+    let node = node_of_successor(tx, slots, key, task.clone());
+    node.is_some_and(|node| !tx.is_disk_full(node))
+}
+
+/// Whether a task that its node cannot run would get a successor on another node.
+pub(super) fn has_other_node(
+    tx: &mut Transaction<'_>,
+    slots: &Slots,
+    key: SlotKey,
+    id: TaskId,
+) -> bool {
+    let service = tx.service();
+    let is_movable = !service.spec.mode.is_global() && restart::may_reschedule(service);
+    let task = tx.task(id).filter(|_| is_movable).cloned();
+    task.and_then(|task| node_of_successor(tx, slots, key, task)).is_some()
+}
+
+/// The node that a successor of `task` would get. Places nothing.
+fn node_of_successor(
+    tx: &mut Transaction<'_>,
+    slots: &Slots,
+    key: SlotKey,
+    task: Task,
+) -> Option<NodeId> {
+    let hints = SlotHints::new(tx, slots, key, task.id, false);
+    let node = choose_node(tx, &mut Task { node: None, ..task }, &hints);
     tx.recount_nodes();
-    node.is_ok_and(|node| !tx.is_disk_full(node))
+    node.ok()
 }
 
 /// A task of the slot is stopping, or the first successor of a running one has a node.

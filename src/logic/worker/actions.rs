@@ -156,13 +156,9 @@ impl Worker {
             }
             Outcome::Persisted => task_machine.retry = None,
             Outcome::LeaseExpired => {}
-            Outcome::AwaitsMount { err, .. } => {
-                (task_machine.host, task_machine.retry, task_machine.awaits_mount) =
-                    (HostState::Partial, None, true);
-                // After a reboot the state is already `running`, and states never go back.
-                let state = task_machine.status.state.max(TaskState::Preparing);
-                task_machine.set_err(state, now.wall, "preparing", err);
-                task_machine.status.pid = 0;
+            Outcome::Discarded => task_machine.host = HostState::Partial,
+            Outcome::AwaitsMount { err, .. } | Outcome::AwaitsDevice { err, .. } => {
+                await_hardware(task_machine, now, err);
             }
             Outcome::AwaitsData { name, mismatch } => {
                 let host = &self.config.description.hostname;
@@ -255,6 +251,13 @@ fn start(state: &mut TaskMachine, now: Now, session: &Session) -> Action {
         state.set_state(TaskState::Starting, now.wall, "starting", Problem::default());
     }
     Action::Start { deadline: session.start_deadline(state) }
+}
+
+fn await_hardware(state: &mut TaskMachine, now: Now, err: Problem) {
+    (state.host, state.retry, state.awaits_hardware) = (HostState::Partial, None, true);
+    // After a reboot or an interruption the state is already `running`, and states never go back.
+    state.set_err(state.status.state.max(TaskState::Preparing), now.wall, "preparing", err);
+    state.status.pid = 0;
 }
 
 fn on_connections_checked(state: &mut TaskMachine, now: Now, has_clients: bool) {

@@ -31,6 +31,7 @@ pub enum LocalCommand {
 pub(super) enum Interruption {
     User,
     LostDisk,
+    LostDevice,
 }
 
 pub(super) fn is_stopped(stops: &LocalStops, task: &Task) -> bool {
@@ -60,6 +61,12 @@ impl TaskMachine {
 }
 
 impl Worker {
+    pub(super) fn interrupt(&mut self, now: Now, task: TaskId, cause: Interruption) {
+        if let Some(state) = self.tasks.get_mut(&task) {
+            state.interrupt(now, cause);
+        }
+    }
+
     /// Makes the recovered containers of local stops stay down, whatever their restart policy.
     pub(super) fn restore_local_stops(&mut self, now: Now) {
         for state in self.tasks.values_mut().filter(|it| is_stopped(&self.local_stops, &it.task)) {

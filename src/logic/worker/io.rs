@@ -66,6 +66,10 @@ pub enum Input {
     Mounted { task: TaskId },
     /// A file system that the task uses is gone. The task stops, and is prepared again.
     DiskLost { task: TaskId },
+    /// A device of the task is gone or was replaced. The task stops, and is prepared again.
+    DeviceLost { task: TaskId },
+    /// The device that a task waits for after [`Outcome::AwaitsDevice`] exists.
+    DeviceReturned { task: TaskId },
     /// A user's command for the task's container, which no manager performs.
     Local { task: TaskId, command: LocalCommand },
     /// A probe finished or was skipped.
@@ -117,6 +121,12 @@ pub enum Outcome {
         /// The reason, for the user.
         err: Problem,
     },
+    /// The task cannot be prepared until this path names a device. It waits without a time limit
+    /// for [`Input::DeviceReturned`].
+    AwaitsDevice { path: String, err: Problem },
+    /// The container was deleted instead of started, because its devices have changed since it was
+    /// created. The task must be prepared again.
+    Discarded,
     /// The task cannot be prepared, because the node lacks its claimed data. The worker retries
     /// without a time limit.
     AwaitsData { name: DataName, mismatch: Mismatch },

@@ -178,16 +178,13 @@ impl Worker {
                     state.on_pulling();
                 }
             }
-            Input::Mounted { task } => {
+            Input::Mounted { task } | Input::DeviceReturned { task } => {
                 if let Some(state) = self.tasks.get_mut(&task) {
-                    state.awaits_mount = false;
+                    state.awaits_hardware = false;
                 }
             }
-            Input::DiskLost { task } => {
-                if let Some(state) = self.tasks.get_mut(&task) {
-                    state.interrupt(now, Interruption::LostDisk);
-                }
-            }
+            Input::DiskLost { task } => self.interrupt(now, task, Interruption::LostDisk),
+            Input::DeviceLost { task } => self.interrupt(now, task, Interruption::LostDevice),
             Input::Local { task, command } => self.handle_local_command(task, command),
             Input::ProbeFinished { task, result } => self.handle_probe_result(now, task, &result),
             Input::Exited { task, exit } => {

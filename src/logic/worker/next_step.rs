@@ -53,7 +53,7 @@ pub(super) fn next_step(state: &TaskMachine, now: Time, applied: u64) -> Step {
     match (step, state.retry) {
         // The backoff after a failed record write must not delay a signal.
         (Step::Act(ActionKind::CheckConnections | ActionKind::Stop | ActionKind::Kill), _) => step,
-        (Step::Act(ActionKind::Prepare), _) if state.awaits_mount => Step::Idle,
+        (Step::Act(ActionKind::Prepare), _) if state.awaits_hardware => Step::Idle,
         (Step::Act(_), Some(retry)) if now < retry.at => Step::Wait(retry.at),
         (step, _) => step,
     }

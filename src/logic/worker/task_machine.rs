@@ -175,8 +175,8 @@ pub(super) struct TaskMachine {
     /// Set until the container is cleaned up.
     pub(super) interruption: Option<Interruption>,
     pub(super) retry: Option<Retry>,
-    /// It cannot be prepared until a file system is mounted.
-    pub(super) awaits_mount: bool,
+    /// It cannot be prepared until a file system is mounted or a device is plugged in.
+    pub(super) awaits_hardware: bool,
     /// Generation and creation time of the first route table that contains the task's ports.
     pub(super) ports_generation: Option<(u64, Time)>,
     /// Since when the task has been waiting for the interface of one of its ports to get an
@@ -229,7 +229,7 @@ impl TaskMachine {
             stopping: None,
             interruption: None,
             retry: None,
-            awaits_mount: false,
+            awaits_hardware: false,
             ports_generation: None,
             awaiting_interface_since: None,
             dynamic_ports: Vec::new(),
@@ -424,7 +424,7 @@ impl TaskMachine {
 
     /// Begins the stop sequence of a running container, unless it has begun.
     pub(super) fn begin_stop(&mut self, now: Now) {
-        let is_planned = self.interruption != Some(Interruption::LostDisk);
+        let is_planned = self.interruption.is_none_or(|cause| cause == Interruption::User);
         let new = Stopping {
             since: now.mono,
             generation: None,
@@ -559,6 +559,8 @@ impl TaskMachine {
         let is_desired = self.task.desired <= TaskState::Complete;
         if is_desired && self.interruption == Some(Interruption::LostDisk) {
             "stopped: a disk that it uses is no longer mounted".to_owned()
+        } else if is_desired && self.interruption == Some(Interruption::LostDevice) {
+            "stopped: a device that it uses was unplugged or replaced".to_owned()
         } else if self.kill_deadline.is_none() || !is_desired {
             String::new()
         } else if self.task.has_extended_lease()

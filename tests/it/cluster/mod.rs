@@ -29,6 +29,7 @@ mod containers;
 mod damaged_files;
 mod data_kinds;
 mod data_safety;
+mod devices;
 mod diagnosis;
 mod discovery;
 mod events;

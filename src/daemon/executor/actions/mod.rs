@@ -271,16 +271,8 @@ impl ActionRunner {
             let inputs = self.inputs(task, prepare, &image)?;
             let prepared_bundle = self.runtime.prepare(task, &inputs);
             join_thread(linked)?.map_err(network_error)?;
-            if let Err(RuntimeError::Data(err @ DataError::NotMounted { point, .. })) =
-                &prepared_bundle
-            {
-                let point = point.to_string_lossy().into_owned();
-                return Ok(Some(Outcome::AwaitsMount { point, err: err.problem() }));
-            }
-            if let Err(RuntimeError::Data(DataError::WrongData { name, mismatch })) =
-                &prepared_bundle
-            {
-                return Ok(Some(Outcome::AwaitsData { name: name.clone(), mismatch: *mismatch }));
+            if let Some(waiting) = prepared_bundle.as_ref().err().and_then(waiting_outcome) {
+                return Ok(Some(waiting));
             }
             prepared_bundle?;
             self.ensure_open()?;
@@ -377,6 +369,9 @@ impl ActionRunner {
 
     fn start(&self, task: TaskId, deadline: Option<Time>) -> Result<Outcome, StepError> {
         self.ensure_open()?;
+        if self.runtime.discard_if_devices_changed(task)? {
+            return Ok(Outcome::Discarded);
+        }
         if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
             self.refuse_second_writer(&record)?;
             // A bind source may have been lost, or fenced by a move, since the preparation.
@@ -476,6 +471,24 @@ impl ActionRunner {
             volumes: config.volumes.clone(),
             stop_signal: config.stop_signal.clone(),
         })
+    }
+}
+
+/// The outcome of a preparation that waits for something, instead of failing with `error`.
+fn waiting_outcome(error: &RuntimeError) -> Option<Outcome> {
+    match error {
+        RuntimeError::Data(err @ DataError::NotMounted { point, .. }) => {
+            let point = point.to_string_lossy().into_owned();
+            Some(Outcome::AwaitsMount { point, err: err.problem() })
+        }
+        RuntimeError::Data(DataError::WrongData { name, mismatch }) => {
+            Some(Outcome::AwaitsData { name: name.clone(), mismatch: *mismatch })
+        }
+        RuntimeError::NoDevice { path } => {
+            let err = Problem::new(format!("waiting for device {path:?} to be plugged in"));
+            Some(Outcome::AwaitsDevice { path: path.clone(), err })
+        }
+        _ => None,
     }
 }
 

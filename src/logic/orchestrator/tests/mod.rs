@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! nodes a b c | history N | network N | network N gone
-//! node a active|pause|drain|small (memory)|gpu|tty|label (disk=ssd)|ready|unknown|down|gone|orphan
+//! node a active|pause|drain|small (memory)|gpu|tty|level12|label (disk=ssd)|ready|unknown|down|gone|orphan
 //! service replicas=2 image=i mode=global condition=none|on-failure delay=5 attempts=3 window=60
 //!         parallelism=1 wait=5 monitor=5 action=pause|continue|rollback ratio=50 (%) order=start-first
 //!         back=pause|continue (action of a rollback) constraint=a==b max=1 arch=A memory=N gpu=N device=PATH port=N (of the node)
@@ -331,6 +331,7 @@ impl Harness {
                     vec![Generic::Count { kind: "gpu".to_owned(), count: 1 }];
             }
             "tty" => node.description.devices = vec!["/dev/ttyUSB0".to_owned()],
+            "level12" => node.description.feature_level = Some(12),
             "label" => _ = node.spec.labels.insert("disk".to_owned(), "ssd".to_owned()),
             "pause" => node.spec.availability = Availability::Pause,
             "drain" => node.spec.availability = Availability::Drain,
@@ -611,6 +612,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, drain, drain_lost, drain_start_first, failover, failure, global, history, home, global_port, host_port, jobs, jobs_paused, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
+    adoption, attempts, backoff, devices, drain, drain_lost, drain_start_first, failover, failure, global, history, home, global_port, host_port, jobs, jobs_paused, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
     update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }
