@@ -1,7 +1,7 @@
 //! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
 
 use skep_base::collections::BTreeSet;
-use skep_model::engine::image::{DistributionInspect, ImageInspect};
+use skep_model::engine::image::{DistributionInspect, ImageInspect, ImageVariants};
 use skep_model::engine::task::{Placement, Platform, TaskSpec};
 use skep_model::error_code::ErrorCode;
 use skep_model::image::reference::{Reference, has_tag, strip_digest};
@@ -199,6 +199,13 @@ pub(crate) fn pull_pinned(node: &Client, image: &str, ctx: &mut Context) -> Resu
     let path = format!("/images/create?fromImage={}&storedAuth=1&trustStored=1", encode(image));
     let quiet = !ctx.is_terminal;
     pull_progress::render(node.stream("POST", &path, Payload::None)?.body, ctx, quiet)
+}
+
+/// The platforms of an image that the node has, under a digest or as a loaded tag. This also finds
+/// one platform of a loaded archive, which [`inspect`] finds only after [`pull_pinned`].
+pub(crate) fn stored_variants(node: &Client, image: &str) -> Option<ImageVariants> {
+    let path = format!("/skep/image-variants?stored=1&image={}", encode(image));
+    node.get_within(&path, NODE_TIMEOUT_SECS).ok()
 }
 
 pub(crate) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {

@@ -256,6 +256,10 @@ pub(super) fn distribution(
         // Each node builds this image itself, so its digest is meaningless on other nodes.
         return Err(ApiError::not_found(format!("{name} is built locally on each node")));
     }
+    if let Some(stored) = reference.digest().and_then(|it| api.engine.images().loaded_platform(it))
+    {
+        return Ok(Reply::json(&convert::image::distribution(&stored)));
+    }
     let credentials = registry_auth::from_header(request)?
         .or_else(|| registry_auth::stored(api.engine.as_ref(), &reference));
     let must_wait =
@@ -284,11 +288,22 @@ pub(super) fn distribution(
     Ok(Reply::json(&convert::image::distribution(&manifest)))
 }
 
-/// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest,
-/// and waits for it as [`distribution`] does.
-pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+/// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest or
+/// another manager has loaded it, and waits for it as [`distribution`] does. With `stored`, it
+/// describes only an image of this node, and a tag stands for the image that was loaded here.
+pub(super) fn variants(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let engine = api.engine.as_ref();
     let (image, store) = (reference(request.query.text("image"))?, engine.images());
-    let stored = image.digest().map(|digest| (digest, store.stored_variants(digest)));
+    let is_stored_only = request.query.flag("stored");
+    let loaded = || store.loaded_here(image.clone().with_default_tag().canonical());
+    let digest = image.digest().or_else(|| is_stored_only.then(loaded).flatten());
+    let stored = digest.map(|digest| {
+        let mut variants = store.stored_variants(digest);
+        if variants.is_empty() && !is_stored_only {
+            variants = api.last_survey.variants(engine, digest);
+        }
+        (digest, variants)
+    });
     let login = registry_auth::from_header(request)?;
     let login = login.or_else(|| registry_auth::stored(engine, &image));
     // This is the image that a deploy replaces. Its absence must not delay an offline deploy.
@@ -297,6 +312,9 @@ pub(super) fn variants(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<
         || request.query.flag("waitForRegistry") || !(is_optional || has_fallback(engine, &image));
     let (digest, variants) = match stored.filter(|it| !it.1.is_empty()) {
         Some(stored) => stored,
+        None if is_stored_only => {
+            return Err(ApiError::not_found(format!("No such image: {image}")));
+        }
         None => {
             let found = store.distribution(&image, login.as_ref(), &must_wait)?;
             (found.digest, found.variants)

@@ -151,7 +151,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ImageHistory(name) => image::history(engine, name, request),
         Route::ImageTag(name) => image::tag(engine, name, request),
         Route::ImageSave(name) => image_save::save(engine, name, request),
-        Route::ImageVariants => image::variants(engine, request),
+        Route::ImageVariants => image::variants(api, request),
         Route::PinnedTag => image::follow_pin(engine, request),
         Route::ImagePull => image::pull(api, request),
         Route::ImageLoad => image::load(engine, request),

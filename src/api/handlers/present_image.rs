@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use skep_base::sync::Mutex;
 use skep_daemon::engine::Engine;
+use skep_logic::images::platforms::variants_on_managers;
 use skep_logic::images::tags::{self as loaded_tags, Choice};
 use skep_logic::images::{ImageCopy, Survey, copies, pulled as pulled_tags};
 use skep_logic::view::View;
@@ -15,6 +16,7 @@ use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::image::digest::Digest;
 use skep_model::image::reference::Reference;
 use skep_model::image::report::Distribution;
+use skep_model::image::variant::ImageVariant;
 use skep_model::problem::Problem;
 use skep_model::service::Service;
 
@@ -61,6 +63,14 @@ impl LastSurvey {
             *lock() = (deploy.to_owned(), Arc::clone(&survey));
         }
         survey
+    }
+
+    /// The variants of an index that this survey has found loaded on a manager, or of one of its
+    /// manifests. A digest names the same ones at all times, so the survey need not be recent.
+    pub(super) fn variants(&self, engine: &dyn Engine, digest: Digest) -> Vec<ImageVariant> {
+        let survey = Arc::clone(&self.0.lock().1);
+        let Ok(Some(view)) = engine.view_if_quorum() else { return Vec::new() };
+        variants_on_managers(&view, &survey, digest)
     }
 }
 
@@ -278,7 +288,9 @@ pub(super) fn loaded_image_warning(engine: &dyn Engine, template: &TaskSpec) -> 
     let image = image_of(template)?;
     let (digest, tag) = (image.digest()?, image.without_digest());
     let loaded = engine.images().loaded_here(tag.canonical())?;
-    (loaded != digest).then(|| {
+    let is_platform =
+        || engine.images().stored_variants(loaded).iter().any(|it| it.manifest == digest);
+    (loaded != digest && !is_platform()).then(|| {
         format!(
             "The service does not use the image that was loaded as {tag} on this node. Name it as \
              {tag}@{}, or remove it with 'skep image rm'.",

@@ -184,6 +184,11 @@ impl<'a> Images<'a> {
         self.store.stored_variants(root)
     }
 
+    /// Describes `manifest`, if it is a stored platform of a loaded index.
+    pub fn loaded_platform(self, manifest: Digest) -> Option<Distribution> {
+        self.store.loaded_platform(manifest)
+    }
+
     pub fn declared_volumes(
         self,
         image: &Reference,

@@ -16,6 +16,7 @@ use skep_base::sync::RwLock;
 use skep_host::images::{Credentials, Holding, ImageError, ImageStore, Peer, PeerCopies};
 use skep_host::peers::with_timeout;
 use skep_host::usage::node::disk_space;
+use skep_logic::images::platforms::add_platform;
 use skep_model::image::digest::Digest;
 use skep_model::image::inventory::{HeldImage, IMAGES_MAX, Inventory};
 use skep_model::image::record::ImageRecord;
@@ -95,6 +96,13 @@ impl Fetcher {
         cancelled: &AtomicBool,
         report: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord, Box<FetchError>> {
+        // A platform of a loaded index is already stored. If it is damaged, other nodes may help.
+        if reference.digest().is_some_and(|it| self.store.loaded_platform(it).is_some()) {
+            match self.store.pull_for_task(reference, None, cancelled, None, report) {
+                Ok(image) => return Ok(image),
+                Err(err) => log_chain!(warn, err, "cannot unpack the stored image {name}"),
+            }
+        }
         let cluster = self.cluster.read().clone();
         let progress = Arc::clone(&self.progress);
         let fetch = cluster.map(|cluster| Fetch { cluster, name, cancelled, progress });
@@ -134,7 +142,10 @@ impl Fetcher {
     /// platforms if the node has only looked it up, and so can send only its manifests. Blocks.
     pub(crate) fn inventory(&self, only: Option<Digest>) -> Inventory {
         let mut holdings = self.store.inventory();
-        holdings.retain(|holding| only.is_none_or(|digest| holding.digest == digest));
+        let mut platforms = self.store.platform_holdings(&holdings);
+        let is_requested = |holding: &Holding| only.is_none_or(|digest| holding.digest == digest);
+        holdings.retain(is_requested);
+        platforms.retain(|(_, holding)| is_requested(holding));
         let held = |Holding { digest, id, tags, platforms, bytes, loaded, original }| {
             let platform = |it: skep_model::image::platform::Platform| Platform {
                 os: it.os,
@@ -148,6 +159,10 @@ impl Fetcher {
             HeldImage { digest, tags, platforms, bytes, loaded, original, created }
         };
         let mut images: Vec<_> = holdings.into_iter().take(IMAGES_MAX).map(held).collect();
+        for (index, platform) in platforms {
+            add_platform(&mut images, index, held(platform));
+        }
+        images.truncate(IMAGES_MAX);
         let looked_up =
             only.filter(|it| images.is_empty() && self.store.cached_manifest(it, it).is_some());
         images.extend(looked_up.map(|digest| HeldImage {

@@ -90,6 +90,10 @@ impl ImageStore {
         if local.is_ok() || reference.digest().is_none() {
             return local.map(|image| (image.created, image.config));
         }
+        if let Some(stored) = reference.digest().and_then(|it| self.inner.loaded_configuration(it))
+        {
+            return stored;
+        }
         self.look_up(reference, credentials, true, must_wait, |session| {
             let (root, what) =
                 (session.manifest(reference)?.bytes, format!("manifest of {reference}"));
@@ -164,9 +168,12 @@ impl ImageStore {
     /// Empty if this node lacks the index or manifest `root`.
     #[must_use]
     pub fn stored_variants(&self, root: Digest) -> Vec<ImageVariant> {
-        let state = self.inner.state.lock();
-        let stored = state.roots.by_digest.get(&root).into_iter().flat_map(|it| it.variants.iter());
-        stored
+        let stored = self.inner.state.lock().roots.by_digest.get(&root).cloned();
+        let Some(stored) = stored else {
+            return self.loaded_platform(root).map(|it| it.variants).unwrap_or_default();
+        };
+        let variants = stored.variants.iter();
+        variants
             .map(|it| ImageVariant { platform: it.platform.clone(), manifest: it.manifest })
             .collect()
     }

@@ -45,6 +45,18 @@ impl ImageStore {
         found.into_iter().map(|(holding, _)| holding).collect()
     }
 
+    /// One entry for each completely stored platform of a loaded index, with the digest of that
+    /// index. `holdings` is the [inventory](Self::inventory).
+    #[must_use]
+    pub fn platform_holdings(&self, holdings: &[Holding]) -> Vec<(Digest, Holding)> {
+        let holding = |(index, variant): (Digest, Variant)| {
+            let whole = holdings.iter().find(|it| it.digest == index)?.clone();
+            let (digest, platforms) = (variant.manifest, vec![variant.platform]);
+            Some((index, Holding { digest, platforms, tags: Vec::new(), ..whole }))
+        };
+        self.inner.loaded_variants().into_iter().filter_map(holding).collect()
+    }
+
     /// Whether a task can run the image `name` here, and other nodes can fetch it from here. False
     /// for a multi-platform image that an earlier release pulled, because its index is not stored.
     #[must_use]
@@ -101,6 +113,8 @@ impl ImageStore {
         let is_reachable =
             found.is_some_and(|it| root == blob || it.variants.iter().any(references));
         drop(state);
+        let is_reachable =
+            is_reachable || self.inner.loaded_variant(*root).is_some_and(|it| references(&it));
         let missing = || not_found(&format!("blob {blob} of {root}"));
         if !is_reachable {
             return Err(missing());

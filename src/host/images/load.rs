@@ -195,7 +195,7 @@ impl Inner {
         Ok(bytes)
     }
 
-    fn read_configuration(&self, id: Digest) -> Result<Configuration> {
+    pub(super) fn read_configuration(&self, id: Digest) -> Result<Configuration> {
         manifest::read_configuration(&self.read_blob(&id)?, &format!("image {id}"))
     }
 

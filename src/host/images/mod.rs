@@ -37,6 +37,7 @@ mod layers;
 mod layout;
 mod limits;
 mod load;
+mod loaded_platforms;
 mod manifest;
 mod partial;
 mod pipe;

@@ -89,11 +89,17 @@ impl ImageStore {
 
     /// All images, as collection sees them.
     pub fn local_images(&self) -> Vec<LocalImage> {
+        let mut platforms = self.inner.loaded_variants();
         let state = self.inner.state.lock();
+        // A service that is pinned to a platform needs its index, until it is an image of its own.
+        platforms.retain(|(_, variant)| !state.roots.by_digest.contains_key(&variant.manifest));
         let images = state.images.iter().map(|(id, image)| {
             let references = state.references(id);
             let roots = state.roots.by_digest.iter().filter(|(_, root)| root.id == *id);
-            let roots = roots.map(|(digest, _)| *digest);
+            let roots = roots.flat_map(|(digest, _)| {
+                let listed = platforms.iter().filter(move |(index, _)| index == digest);
+                listed.map(|(_, variant)| variant.manifest).chain([*digest])
+            });
             let tags = references.iter().filter(|name| name.digest().is_none());
             let names = ImageNames {
                 id: *id,

@@ -128,6 +128,11 @@ impl ImageStore {
             }
             return self.pull_hello(request.platform, reference, progress);
         }
+        // A platform of a loaded index needs no source, unless the user asks for a repair.
+        let is_stored = |it: &Digest| self.inner.loaded_variant(*it).is_some();
+        let stored = reference.digest().filter(|it| !request.verify_stored && is_stored(it));
+        let stored = stored.map(|digest| PeerCopies { digest, loaded: true, peers: &[] });
+        let request = &PullRequest { copies: request.copies.or(stored.as_ref()), ..*request };
         // The registry most likely lacks a loaded image, so do not wait long for it.
         let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.lookup_config(false));
         let config = quick.as_ref().unwrap_or(&self.inner.registry);

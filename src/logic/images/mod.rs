@@ -3,11 +3,13 @@
 //!
 //! * [`tags`]: which loaded image a tag stands for.
 //! * [`pulled`]: which pulled image a tag stands for.
+//! * [`platforms`]: which manifests a loaded index has.
 //! * [`turns`]: which node may fetch an image now, and from which nodes.
 //! * [`standby`]: which node gets a second copy.
 
 #[cfg(test)]
 mod fixture;
+pub mod platforms;
 pub mod pulled;
 pub mod standby;
 pub mod tags;

@@ -8,6 +8,7 @@ use skep_model::image::digest::Digest;
 use skep_model::image::reference::Reference;
 use skep_model::image::tag_record::TagRecord;
 
+use super::platforms::platforms_of;
 use super::{ImageCopy, Survey, copies};
 use crate::view::View;
 
@@ -82,6 +83,9 @@ pub fn choose<'a>(
     if digest == Some(chosen.image.digest) {
         return Choice::Pin(chosen);
     }
+    if digest.is_some_and(|it| has_platform(survey, &chosen, it)) {
+        return if is_trusted(view, &chosen) { Choice::Pin(chosen) } else { Choice::None };
+    }
     if same_tag.is_some() && !is_trusted(view, &chosen) {
         return Choice::Keep(format!(
             "{node} has another image under {requested}, but an image from a worker cannot replace \
@@ -89,15 +93,7 @@ pub fn choose<'a>(
         ));
     }
     let Some(running) = running else { return Choice::Pin(chosen) };
-    let was_loaded = running.iter().any(|it| it.image.loaded);
-    let created = running.iter().filter_map(|it| it.image.created).max();
-    let age = chosen.image.created.zip(created).map(|(chosen, running)| chosen.cmp(&running));
-    // A registry that fails for a moment must not bring back an image that was loaded long ago.
-    let is_safe = if was_loaded {
-        same_tag.is_none() || age.is_none_or(std::cmp::Ordering::is_ge)
-    } else {
-        age.is_some_and(std::cmp::Ordering::is_gt)
-    };
+    let is_safe = may_replace(&chosen, &running, same_tag.is_some());
     let reason = format!(
         "The copy of {requested} on {node} may be older than the current image. To use it \
          anyway, name it: --image {explicit}"
@@ -106,6 +102,26 @@ pub fn choose<'a>(
         (true, _) => Choice::Pin(chosen),
         (false, Some(_)) => Choice::Keep(reason),
         (false, None) => Choice::Refuse(reason),
+    }
+}
+
+/// Whether `copy` is an index, and `manifest` is one of its platforms.
+fn has_platform(survey: &Survey, copy: &ImageCopy<'_>, manifest: Digest) -> bool {
+    survey.get(&copy.node.id).is_some_and(|inventory| {
+        platforms_of(inventory, copy.image.digest).any(|it| it.digest == manifest)
+    })
+}
+
+/// Whether `chosen` is new enough to replace the image of which `running` has the copies.
+fn may_replace(chosen: &ImageCopy<'_>, running: &[ImageCopy<'_>], is_same_tag: bool) -> bool {
+    let was_loaded = running.iter().any(|it| it.image.loaded);
+    let created = running.iter().filter_map(|it| it.image.created).max();
+    let age = chosen.image.created.zip(created).map(|(chosen, running)| chosen.cmp(&running));
+    // A registry that fails for a moment must not bring back an image that was loaded long ago.
+    if was_loaded {
+        !is_same_tag || age.is_none_or(std::cmp::Ordering::is_ge)
+    } else {
+        age.is_some_and(std::cmp::Ordering::is_gt)
     }
 }
 

@@ -48,6 +48,7 @@ mod joins;
 mod lan_discovery;
 mod lease;
 mod load_balancing;
+mod loaded_platforms;
 mod local_names;
 mod logs;
 mod mesh;

@@ -11,17 +11,17 @@ const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// The files of an archive.
 #[derive(Clone, Default)]
-pub(super) struct Layout(BTreeMap<String, Vec<u8>>);
+pub(crate) struct Layout(BTreeMap<String, Vec<u8>>);
 
 /// The descriptors of one platform.
-pub(super) struct Image {
+pub(crate) struct Image {
     pub(super) manifest: Value,
     pub(super) config: Value,
     pub(super) layer: Value,
 }
 
 impl Layout {
-    pub(super) fn blob(&mut self, media_type: &str, bytes: Vec<u8>) -> Value {
+    pub(crate) fn blob(&mut self, media_type: &str, bytes: Vec<u8>) -> Value {
         let digest = format!("sha256:{}", sha256(&bytes));
         let descriptor = json!({ "mediaType": media_type, "digest": digest, "size": bytes.len() });
         self.0.insert(path(&descriptor), bytes);
@@ -49,7 +49,7 @@ impl Layout {
         Image { manifest, config, layer }
     }
 
-    pub(super) fn manifest(&mut self, config: &Value, layer: &Value) -> Value {
+    pub(crate) fn manifest(&mut self, config: &Value, layer: &Value) -> Value {
         let manifest = json!({ "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer] });
         self.blob(MANIFEST, bytes(&manifest))
     }
@@ -67,7 +67,7 @@ impl Layout {
         descriptor
     }
 
-    pub(super) fn index(&mut self, entries: &[&Value]) -> Value {
+    pub(crate) fn index(&mut self, entries: &[&Value]) -> Value {
         let index = json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": entries });
         self.blob(INDEX, bytes(&index))
     }
@@ -82,7 +82,7 @@ impl Layout {
     }
 
     /// The archive with these `manifests` in `index.json`, and these images in `manifest.json`.
-    pub(super) fn archive(&self, manifests: &Value, docker: &[(&Image, &[&str])]) -> Vec<u8> {
+    pub(crate) fn archive(&self, manifests: &Value, docker: &[(&Image, &[&str])]) -> Vec<u8> {
         let index = json!({ "schemaVersion": 2, "manifests": manifests });
         let mut tar = Tar::default().file("index.json", &bytes(&index));
         let entry = |(image, tags): &(&Image, &[&str])| json!({ "Config": path(&image.config), "RepoTags": tags, "Layers": [path(&image.layer)] });
@@ -103,7 +103,7 @@ pub(super) fn named(descriptor: &Value, name: &str) -> Value {
     descriptor
 }
 
-pub(super) fn digest(descriptor: &Value) -> Digest {
+pub(crate) fn digest(descriptor: &Value) -> Digest {
     descriptor["digest"].as_str().unwrap().parse().unwrap()
 }
 

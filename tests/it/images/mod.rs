@@ -7,7 +7,7 @@ mod commands;
 mod connect;
 mod crash;
 mod deploy;
-mod layouts;
+pub(crate) mod layouts;
 mod load;
 mod malformed;
 mod mirror;

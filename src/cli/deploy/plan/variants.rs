@@ -1,6 +1,7 @@
 //! Applies `model::image::variant` to the spec of a Compose service.
 //!
-//! Nothing is checked for an image that neither the manager nor the registry can describe.
+//! An image that neither a manager nor the registry can describe is accepted, unless the service
+//! would then ignore its `platform`.
 
 use skep_base::collections::BTreeSet;
 use skep_compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
@@ -211,6 +212,28 @@ pub(crate) fn choose_for_deploy(
     choose_new(client, spec, desired, &hosts(nodes, &[]))
 }
 
+/// Refuses a multi-platform image that the manager cannot describe, if a node would run another
+/// architecture of it than `wanted`. The service would write its data with that one.
+fn check_undescribed(
+    spec: &ServiceSpec,
+    hosts: &[Platform],
+    wanted: &Platform,
+) -> Result<(), CliError> {
+    let runs_other = |host: &&Platform| {
+        let mut listed = spec.task_template.placement.iter().flat_map(|it| &it.platforms);
+        host.architecture != wanted.architecture
+            && host.rank(wanted).is_some()
+            && listed.any(|it| it.architecture == host.architecture)
+    };
+    let Some(host) = hosts.iter().find(runs_other) else { return Ok(()) };
+    let message = format!(
+        "image {} would run as {host} instead of {wanted}, because neither a manager nor the \
+         registry provides it: load it on a manager",
+        strip_digest(image_of(spec))
+    );
+    Err(CliError::Daemon { status: 409, problem: message.into(), code: <_>::default() })
+}
+
 fn choose_new(
     client: &Client,
     spec: &mut ServiceSpec,
@@ -223,7 +246,10 @@ fn choose_new(
     if desired.platform.is_none() && is_native {
         return Ok(Manifests::new());
     }
-    let Some(mut image) = Image::of(client, spec) else { return Ok(Manifests::new()) };
+    let Some(mut image) = Image::of(client, spec) else {
+        desired.platform.iter().try_for_each(|wanted| check_undescribed(spec, hosts, wanted))?;
+        return Ok(Manifests::new());
+    };
     let need = desired.platform.as_ref().map_or(Need::Any, Need::Platform);
     // A node's tag may name the manifest that another service has selected.
     let may_ask = desired.resolve_image != Some(ResolveImage::Never)

@@ -16,7 +16,7 @@ use crate::client::{Client, Payload, encode};
 use crate::context::Context;
 use crate::credentials::registry_auth;
 use crate::error::{CliError, plain};
-use crate::images::{has_loaded_tag, inspect, pull_pinned};
+use crate::images::{has_loaded_tag, inspect, pull_pinned, stored_variants};
 
 /// Writes the archive of the named image to the backup.
 type WriteArchive<'a> = &'a mut dyn FnMut(&str, &mut dyn Read) -> Result<(), CliError>;
@@ -74,6 +74,14 @@ impl Images {
                 continue;
             }
             let mut found = holders(&nodes, image);
+            // A platform of a loaded archive is an image of its own only after its first use.
+            let has_platform = |node: &&NodeClient| stored_variants(&node.client, image).is_some();
+            if found.is_empty()
+                && let Some(node) = nodes.iter().find(has_platform)
+            {
+                pull_pinned(&node.client, image, &mut ctx.for_progress())?;
+                found = holders(&nodes, image);
+            }
             if found.is_empty() && with_pulled {
                 pull_pinned(&ctx.client.clone(), image, &mut ctx.for_progress()).map_err(
                     |error| {

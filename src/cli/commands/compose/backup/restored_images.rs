@@ -17,13 +17,14 @@ use super::folder::BackupFolder;
 use super::images::{Holder, holders, look_up};
 use super::targets::Targets;
 use crate::args::image::Load;
-use crate::client::encode;
 use crate::client::nodes::{self, NodeClient};
+use crate::client::{Client, encode};
 use crate::commands::image;
 use crate::context::{Context, Destination};
 use crate::deploy::plan::variants::hosts;
 use crate::deploy::spec::image_of;
 use crate::error::{CliError, plain};
+use crate::images::stored_variants;
 
 pub(super) struct RestoredImages<'a> {
     targets: &'a Targets<'a>,
@@ -91,8 +92,12 @@ impl<'a> RestoredImages<'a> {
         let created = |image: &ImageInspect| image.created.parse::<jiff::Timestamp>().ok();
         let mut others = holders(&self.nodes, tag);
         others.retain(|holder| holder.image.id != restored.id);
-        if self.is_tag_shared(image) {
+        // A tag belongs to a multi-platform image, and not to one of its platforms.
+        if self.is_tag_shared(image) || is_platform_of(&ctx.client, image, tag) {
             return Ok(());
+        }
+        if is_platform_of(&ctx.client, tag, image) {
+            others.retain(|holder| holder.node.id != self.targets.local.id);
         }
         if others.iter().any(|holder| created(&holder.image) >= created(&restored)) {
             return ctx.print_error(&format!(
@@ -163,6 +168,14 @@ impl<'a> RestoredImages<'a> {
              another image for {keys} in the Compose file.",
             escape::single_line(&error.to_string()) ).into()))
     }
+}
+
+/// Whether the node has both images, and `image` is one platform of `index`.
+fn is_platform_of(node: &Client, image: &str, index: &str) -> bool {
+    let stored = stored_variants(node, image).zip(stored_variants(node, index));
+    stored.is_some_and(|(image, index)| {
+        image.digest != index.digest && index.manifests.iter().any(|it| it.digest == image.digest)
+    })
 }
 
 fn renamed(service: &SavedService, old_project: &str, new_project: &str) -> SavedService {
