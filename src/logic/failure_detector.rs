@@ -15,7 +15,7 @@
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::dispatcher::{HEARTBEAT_MIN, ping_timeout};
+use skep_model::dispatcher::{DAEMON_TIMEOUT, HEARTBEAT_MIN, ping_timeout};
 use skep_model::node::NodeState;
 use skep_model::protocol::peer::CloseReason;
 
@@ -26,9 +26,6 @@ pub const PING_INTERVAL: Span = HEARTBEAT_MIN;
 
 /// Timeout for a session, and for kernel probes.
 pub const SESSION_TIMEOUT: Span = Span::from_millis(1_200);
-
-/// A node whose host responds but whose daemon does not is Down after this long.
-pub(crate) const DAEMON_TIMEOUT: Span = Span::from_secs(10);
 
 /// Replaces [`DAEMON_TIMEOUT`] if the daemon announced a restart.
 pub(crate) const RESTART_TIMEOUT: Span = Span::from_secs(60);
@@ -442,6 +439,13 @@ mod tests {
     fn a_metered_worker_is_down_after_its_own_timeout_and_delays_no_other_node() {
         assert_eq!(time_of_down(&mut detector_with(1, 1), 1, &[]), at(43_800) + Span(1));
         assert_eq!(time_of_down(&mut detector_with(1, 2), 2, &[1]), at(1_200) + Span(1));
+    }
+
+    #[test]
+    fn a_metered_worker_is_down_after_the_delay_that_info_shows() {
+        let dispatcher = skep_model::dispatcher::Dispatcher { heartbeat: Span::from_secs(60) };
+        let shown = SESSION_TIMEOUT + dispatcher.metered_delay().unwrap();
+        assert_eq!(time_of_down(&mut detector_with(1, 1), 1, &[]), at(0) + shown + Span(1));
     }
 
     #[test]

@@ -42,6 +42,9 @@ pub fn ping_timeout(interval: Span) -> Span {
     interval + (interval + interval).min(PING_DELAY_MAX)
 }
 
+/// A node whose host responds but whose daemon does not is Down after this long.
+pub const DAEMON_TIMEOUT: Span = Span::from_secs(10);
+
 /// The number of missed periods after which a node's tasks are replaced.
 const MISSED_HEARTBEATS: u64 = 3;
 
@@ -69,6 +72,15 @@ impl Dispatcher {
     #[must_use]
     pub fn metered_ping_interval(self) -> Option<Span> {
         (self.heartbeat >= METERED_HEARTBEAT_MIN).then(|| self.heartbeat.min(PING_INTERVAL_MAX))
+    }
+
+    /// How much later than other nodes a silent metered worker is Down, if there are such workers.
+    /// Its session lasts longer, and nobody can probe its host.
+    #[must_use]
+    pub fn metered_delay(self) -> Option<Span> {
+        let usual = ping_timeout(HEARTBEAT_MIN);
+        let extension = ping_timeout(self.metered_ping_interval()?).0 - usual.0;
+        Some(Span(extension + DAEMON_TIMEOUT.0 - usual.0))
     }
 
     /// Encodes the record for the store.

@@ -6,10 +6,11 @@ use serde_json::{Value, json};
 use skep_base::duration::{format_duration, human_duration};
 use skep_base::time::Span;
 use skep_base::units::bytes_size;
-use skep_model::dispatcher::Dispatcher;
+use skep_model::dispatcher::{Dispatcher, METERED_LEVEL};
 use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::Swarm;
 use skep_model::engine::system::{Info, SwarmInfo, SystemVersion};
+use skep_model::lease::format_span;
 
 use super::{dial_stdio, disk_usage, events, prune};
 use crate::args::system::{Info as InfoArgs, Shutdown, SystemCommand, Version};
@@ -263,10 +264,11 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
     writeln!(out, "   Election Tick: {}\n  Dispatcher:", spec.raft.election_tick)?;
     let heartbeat = spec.dispatcher.heartbeat_period;
     let period = Span::from_nanos(heartbeat.unsigned_abs()).max(Dispatcher::default().heartbeat);
-    let [stop_routing_after, replace_after] =
-        [Dispatcher::default(), Dispatcher { heartbeat: period }].map(|it| {
-            format_duration(i64::try_from(it.replace_after().as_nanos()).unwrap_or(i64::MAX))
-        });
+    let dispatcher = Dispatcher { heartbeat: period };
+    let metered_delay =
+        dispatcher.metered_delay().filter(|_| cluster.feature_level >= METERED_LEVEL);
+    let [stop_routing_after, replace_after] = [Dispatcher::default(), dispatcher]
+        .map(|it| format_timeout(it.replace_after(), metered_delay));
     let seconds = |nanos: i64| nanos.unsigned_abs() / 1_000_000_000;
     let heartbeat = if heartbeat < 1_000_000_000 {
         format_duration(heartbeat)
@@ -286,4 +288,15 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
     writeln!(out, "   Force Rotate: {}", spec.ca_config.force_rotate)?;
     writeln!(out, "  Autolock Managers: {}", spec.encryption_config.auto_lock_managers)?;
     writeln!(out, "  Root Rotation In Progress: {}", cluster.root_rotation_in_progress)
+}
+
+/// Formats a timeout for silent nodes, with the longer one of metered workers.
+fn format_timeout(timeout: Span, metered_delay: Option<Span>) -> String {
+    let usual = format_span(timeout);
+    match metered_delay {
+        Some(delay) => {
+            format!("{usual} ({} for a worker behind NAT)", format_span(timeout + delay))
+        }
+        None => usual,
+    }
 }

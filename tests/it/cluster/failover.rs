@@ -79,12 +79,16 @@ fn the_heartbeat_period_delays_replacement() {
     manager.ok(&["update", "--dispatcher-heartbeat", "100ms"]);
     assert_info([
         "Heartbeat Period: 100ms",
-        "Stop Routing After: 1.2s",
+        "Stop Routing After: 1.2s\n",
         "Replace Tasks After: 1.2s",
     ]);
     manager.ok(&["update", "--dispatcher-heartbeat", "10m"]);
     manager.ok(&["update", "--task-history-limit", "3"]);
-    assert_info(["Period: 10 minutes", "Stop Routing After: 1.2s", "Replace Tasks After: 30m0s"]);
+    assert_info([
+        "Period: 10 minutes",
+        "Stop Routing After: 1.2s (43.8s for a worker behind NAT)\n",
+        "Replace Tasks After: 30m0s (30m42.6s for a worker behind NAT)\n",
+    ]);
 
     manager.ok(&["service", "create", "-d", "--name", "web", "--replicas", "2", "skep/hello"]);
     manager.wait_running("web", 2);
@@ -103,7 +107,7 @@ fn the_heartbeat_period_delays_replacement() {
 }
 
 /// The index of the node that leads.
-fn leader(cluster: &Cluster, observer: usize) -> usize {
+pub(super) fn leader(cluster: &Cluster, observer: usize) -> usize {
     cluster.nodes[observer].wait("a leader", || {
         let nodes = cluster.nodes[observer].api("/nodes");
         let leader = nodes.as_array()?.iter().find(|it| it["ManagerStatus"]["Leader"] == true)?;
