@@ -189,7 +189,8 @@ async fn send_loop(
         };
         let frame = async { drain.take().await.map_or(Outgoing::Close, Outgoing::Frame) };
         // Pings and pongs have priority, so that a full queue does not look like a dead node.
-        match or(or(pong, due), or(changed, frame)).await {
+        // A change follows the queued frames, because a session must begin with its registration.
+        match or(or(pong, due), or(frame, changed)).await {
             Outgoing::Pong(timestamp) => sender.queue(&Message::Pong(timestamp))?,
             // An older leader does not know the message.
             Outgoing::Interval(interval) if interval == pings.announced.get() => continue,

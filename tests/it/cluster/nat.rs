@@ -1,13 +1,17 @@
 //! Workers behind masquerading routers, on links with 80 ms of round-trip time and 1 % loss.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use super::failover::leader;
 use super::volume_moves::{file, run};
 use super::{Cluster, address, upgrade};
 use crate::backup::{path_in, with_passphrase};
-use crate::node::{Node, run_checked};
+use crate::net::in_netns;
+use crate::node::{Node, WAIT_TIMEOUT, run_checked};
 
 /// Accepts nothing from outside, and drops the packets of connections that it does not know.
 const ROUTER_RULES: &str = "
@@ -92,6 +96,18 @@ impl Home {
         let mut read = inside(&self.router, &["cat", "/sys/class/net/wan/statistics/tx_bytes"]);
         String::from_utf8_lossy(&run_checked(&mut read).stdout).trim().parse().unwrap()
     }
+
+    /// Waits for a silence that outlasts the timeouts of a session and an uplink that ping at the
+    /// usual rate.
+    fn wait_until_quiet(&self, manager: &Node) {
+        let (mut sent, mut since) = (self.sent_bytes(), Instant::now());
+        manager.wait("the worker sends almost nothing", || {
+            if self.sent_bytes() > sent + 1_000 {
+                (sent, since) = (self.sent_bytes(), Instant::now());
+            }
+            (since.elapsed() > Duration::from_secs(11)).then_some(())
+        });
+    }
 }
 
 impl Drop for Home {
@@ -128,6 +144,10 @@ fn create(manager: &Node, name: &str, node: &str, port: u16) {
          exec busybox httpd -f -h /"
     );
     manager.ok(&line.split_whitespace().chain([script.as_str()]).collect::<Vec<_>>());
+}
+
+fn state_of(manager: &Node, node: &str) -> String {
+    manager.ok(&["node", "inspect", "-f", "{{.Status.State}}", node])
 }
 
 fn task_id(manager: &Node, service: &str) -> String {
@@ -261,15 +281,8 @@ fn a_worker_behind_nat_goes_quiet_with_a_long_heartbeat_and_still_works() {
     create(manager, "a", &id, 8001);
     wait_for_port(manager, 8001, "a");
     manager.ok(&["update", "--dispatcher-heartbeat", "60s"]);
-    // The silence outlasts the timeouts of a session and an uplink that ping at the usual rate.
-    let (mut sent, mut since) = (home.sent_bytes(), Instant::now());
-    manager.wait("the worker sends almost nothing", || {
-        if home.sent_bytes() > sent + 1_000 {
-            (sent, since) = (home.sent_bytes(), Instant::now());
-        }
-        (since.elapsed() > Duration::from_secs(11)).then_some(())
-    });
-    assert_eq!(manager.ok(&["node", "inspect", "-f", "{{.Status.State}}", &id]), "ready");
+    home.wait_until_quiet(manager);
+    assert_eq!(state_of(manager, &id), "ready");
     wait_for_port(manager, 8001, "a");
 
     // The worker's last ping is older than this task's lease.
@@ -279,6 +292,91 @@ fn a_worker_behind_nat_goes_quiet_with_a_long_heartbeat_and_still_works() {
     );
     manager.ok(&Vec::from_iter(line.split_whitespace()));
     manager.wait_running("leased", 1);
+}
+
+#[test]
+fn a_metered_worker_follows_a_new_leader_and_keeps_its_task() {
+    let cluster = Cluster::swarm(&["manager", "manager"]);
+    let (first, home) = (&cluster.nodes[0], Home::new(&cluster, 1, 1));
+    let (worker, id) = (&home.nodes[0], join(first, &home.nodes[0]));
+    worker.load_busybox("busybox:test");
+    first.ok(&["network", "create", "back"]);
+    create(first, "a", &id, 8001);
+    let task = task_id(first, "a");
+    first.ok(&["update", "--dispatcher-heartbeat", "60s"]);
+    home.wait_until_quiet(first);
+
+    // The old leader closes no connection, so the worker must miss a response.
+    let old = leader(&cluster, 0);
+    let other = (old + 1) % 3;
+    let manager = &cluster.nodes[other];
+    cluster.set_link(old, "down");
+    let new = manager
+        .wait("another manager leads", || Some(leader(&cluster, other)).filter(|new| *new != old));
+    create(manager, "b", &id, 8002);
+    wait_for_port(manager, 8001, "a");
+    wait_for_port(manager, 8002, "b");
+    assert_eq!(task_id(manager, "a"), task);
+    let log = cluster.nodes[new].daemon_log();
+    assert!(!log.contains(&format!("({id}) is Down")), "{log}");
+}
+
+/// Opens a connection from `node` through the published port 8002. Returns both of its ends.
+fn open_connection(node: &Node, listener: &TcpListener) -> [TcpStream; 2] {
+    let netns = Path::new("/run/netns").join(&node.netns);
+    let client = in_netns(&netns, || TcpStream::connect("127.0.0.1:8002")).unwrap();
+    let (server, _) = node.wait("the task accepts a connection", || listener.accept().ok());
+    let ends = [client, server];
+    ends.iter().for_each(|end| end.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap());
+    // The task accepts before the client's proxy knows that the connection is open.
+    send(&ends);
+    receive(&ends);
+    ends
+}
+
+fn send(ends: &[TcpStream; 2]) {
+    ends.iter().for_each(|mut end| end.write_all(b"ping").unwrap());
+}
+
+fn receive(ends: &[TcpStream; 2]) {
+    for mut end in ends {
+        let mut received = [0; 4];
+        end.read_exact(&mut received).unwrap();
+        assert_eq!(&received, b"ping");
+    }
+}
+
+#[test]
+fn connections_to_a_metered_worker_survive_an_outage() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let (manager, home) = (&cluster.nodes[0], Home::new(&cluster, 1, 1));
+    let (worker, id) = (&home.nodes[0], join(manager, &home.nodes[0]));
+    manager.ok(&["update", "--dispatcher-heartbeat", "60s"]);
+    let create = format!("service create -d --name a -p 8001:80 --constraint node.id=={id}");
+    run(manager, &format!("{create} -p 8002:7000 skep/hello"));
+    let netns = worker.exec_root().join("netns").join(task_id(manager, "a"));
+    let listener = in_netns(&netns, || TcpListener::bind("0.0.0.0:7000")).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    // The manager is the relay, and the other worker connects through it.
+    for node in &cluster.nodes {
+        node.wait("the port responds", || node.get("127.0.0.1:8001"));
+    }
+    home.wait_until_quiet(manager);
+    let open = || Vec::from_iter(cluster.nodes.iter().map(|it| open_connection(it, &listener)));
+    let (busy, idle) = (open(), open());
+
+    let outage =
+        "table ip outage { chain drop_all { type filter hook forward priority 0; policy drop; }; }";
+    run_checked(&mut inside(&home.router, &["nft", outage]));
+    busy.iter().for_each(send);
+    // The outage lasts until the session and the uplink have timed out, and the worker is Down.
+    manager.wait("the worker is down", || (state_of(manager, &id) == "down").then_some(()));
+    run_checked(&mut inside(&home.router, &["nft", "delete table ip outage"]));
+
+    manager.wait("the worker is ready", || (state_of(manager, &id) == "ready").then_some(()));
+    busy.iter().for_each(receive);
+    idle.iter().for_each(send);
+    idle.iter().for_each(receive);
 }
 
 #[test]
