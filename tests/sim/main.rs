@@ -95,6 +95,10 @@ const TESTS: &[Test] = &[
         let (run, required) = (swarm::cloud::run, swarm::cloud::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_cloud", SWARM_SEEDS, run, required)
     }),
+    ("swarm_metered", || {
+        let (run, required) = (swarm::metered::run, swarm::metered::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("swarm_metered", SWARM_SEEDS, run, required)
+    }),
     ("swarm_files", || runner::run_seeds("swarm_files", SWARM_SEEDS, swarm::run_with_files)),
     ("swarm_rotations", || {
         runner::run_seeds("swarm_rotations", SWARM_SEEDS, swarm::run_with_rotations)

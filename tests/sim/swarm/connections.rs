@@ -6,10 +6,11 @@ use std::collections::VecDeque;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_logic::dispatcher::io::{SessionId, SessionRequest};
-use skep_logic::failure_detector::{PING_INTERVAL, SESSION_TIMEOUT};
+use skep_logic::failure_detector::PING_INTERVAL;
 use skep_logic::worker_protocol::Assignments;
 use skep_logic::worker_protocol::Report;
 use skep_logic::worker_session::LeaderMessage;
+use skep_model::dispatcher::ping_timeout;
 use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::CloseReason;
 
@@ -33,6 +34,7 @@ pub(super) enum Message {
     Report(Report),
     Describe(Box<NodeDescription>),
     Ping(Time),
+    PingInterval(Span),
     Assignments(Assignments),
     Leader(LeaderMessage),
     Refused,
@@ -45,6 +47,8 @@ pub(super) struct Connection {
     node: NodeId,
     /// Indexed by [`Side`].
     ends: [End; 2],
+    /// When the worker last sent a ping.
+    pinged_at: Time,
 }
 
 #[derive(Debug)]
@@ -54,6 +58,8 @@ struct End {
     /// Messages in flight from this end.
     outgoing: VecDeque<Message>,
     received_at: Time,
+    /// The ping interval that the worker has announced, as far as this end knows.
+    ping_interval: Span,
 }
 
 impl Connection {
@@ -83,9 +89,18 @@ impl World {
     pub(super) fn open_connection(&mut self, worker: usize, leader: usize) -> u64 {
         self.last_connection += 1;
         let (number, received_at) = (self.last_connection, self.now);
-        let end = |machine| End { machine, is_open: true, outgoing: VecDeque::new(), received_at };
-        let connection =
-            Connection { node: self.machines[worker].id, ends: [worker, leader].map(end) };
+        let end = |machine| End {
+            machine,
+            is_open: true,
+            outgoing: VecDeque::new(),
+            received_at,
+            ping_interval: PING_INTERVAL,
+        };
+        let connection = Connection {
+            node: self.machines[worker].id,
+            ends: [worker, leader].map(end),
+            pinged_at: self.now,
+        };
         self.connections.insert(number, connection);
         self.schedule(PING_INTERVAL, Event::Ping(number));
         number
@@ -157,6 +172,9 @@ impl World {
         let Some(connection) = self.connections.get_mut(&number) else { return };
         let end = &mut connection.ends[side as usize];
         end.received_at = self.now;
+        if let Message::PingInterval(interval) = message {
+            end.ping_interval = interval;
+        }
         let (machine, id) = (end.machine, SessionId { node: connection.node, number });
         if matches!(message, Message::Close(_)) {
             self.close_end(number, side, CloseReason::Silent);
@@ -168,20 +186,41 @@ impl World {
         self.run_node(machine);
     }
 
+    /// Sends the worker's ping if its interval has passed. Announces a new interval first, and then
+    /// pings at once.
+    fn ping_if_due(&mut self, number: u64) {
+        let connection = self.connections.get_mut(&number).expect("the connection is open");
+        let end = &mut connection.ends[Side::Worker as usize];
+        let machine = &self.machines[end.machine];
+        let interval = machine.worker().map_or(end.ping_interval, |it| it.ping_interval());
+        let has_changed = std::mem::replace(&mut end.ping_interval, interval) != interval;
+        // The next check must not be too late for this ping.
+        if !has_changed && self.now + PING_INTERVAL <= connection.pinged_at + interval {
+            return;
+        }
+        connection.pinged_at = self.now;
+        let sent = machine.clock.mono(self.now);
+        if has_changed {
+            self.record_ping_interval(interval);
+            self.send_on(number, Side::Worker, Message::PingInterval(interval));
+        }
+        self.send_on(number, Side::Worker, Message::Ping(sent));
+    }
+
     /// Checks both ends for a timeout and sends the worker's ping.
     pub(super) fn ping(&mut self, number: u64) {
         for side in [Side::Worker, Side::Leader] {
             let Some(end) = self.open_end(number, side) else { continue };
             let (machine, received_at) = (end.machine, end.received_at);
+            let timeout = ping_timeout(end.ping_interval);
             if self.machines[machine].frozen_until > self.now {
                 continue;
             }
-            if self.now.since(received_at) > SESSION_TIMEOUT {
+            if self.now.since(received_at) > timeout {
                 self.count("session timeouts");
                 self.receive(number, side, Message::Close(CloseReason::Silent));
             } else if side == Side::Worker {
-                let sent = self.machines[machine].clock.mono(self.now);
-                self.send_on(number, side, Message::Ping(sent));
+                self.ping_if_due(number);
             }
         }
         if self.connections[&number].ends.iter().any(|end| end.is_open) {

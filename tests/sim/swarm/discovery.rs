@@ -55,22 +55,24 @@ impl World {
     pub(super) fn gossip_heartbeats(&self, observer: usize) -> BTreeMap<NodeId, Time> {
         let now = self.machines[observer].clock.mono(self.now);
         let members = self.machines.iter().enumerate().filter(|(_, it)| it.has_joined());
-        members
-            .map(|(n, it)| (it.id, if self.responds(observer, n) { now } else { Time(0) }))
-            .collect()
+        let is_heard = |n: usize| self.responds(observer, n) && self.machines[n].gossips();
+        members.map(|(n, it)| (it.id, if is_heard(n) { now } else { Time(0) })).collect()
     }
 
     /// The nodes whose gossip acknowledges a key.
     pub(super) fn nodes_with_key(&self, observer: usize, key: &[u8; 32]) -> BTreeSet<NodeId> {
         let all = self.machines.iter().enumerate();
-        let with_key =
-            all.filter(|(n, it)| it.gossip_keys.contains(key) && self.responds(observer, *n));
+        let with_key = all.filter(|(n, it)| {
+            it.gossip_keys.contains(key) && it.gossips() && self.responds(observer, *n)
+        });
         with_key.map(|(_, it)| it.id).collect()
     }
 
     /// Probes a node's kernel, which responds even without a daemon.
     pub(super) fn probe_kernel(&mut self, leader: usize, node: NodeId) {
-        let target = self.machine_index(node).filter(|n| self.machines[*n].powered_on);
+        let responds =
+            |n: &usize| self.machines[*n].powered_on && !self.machines[*n].is_outbound_only;
+        let target = self.machine_index(node).filter(responds);
         if let Some(delay) = target.and_then(|target| self.transit_time(leader, target)) {
             self.schedule_on(leader, delay + delay, MachineEvent::KernelResponded(node));
         }

@@ -39,12 +39,18 @@ const SNAPSHOT_BYTES: u64 = 20_000;
 /// The subnet of each host behind NAT. No other host can reach it.
 pub(super) const PRIVATE_SUBNET: Subnet = Subnet { base: Ipv4Addr::new(172, 31, 0, 0), prefix: 24 };
 
+fn private_address() -> SocketAddr {
+    SocketAddr::from((PRIVATE_SUBNET.nth(2).unwrap(), 2377))
+}
+
 pub(super) struct Machine {
     pub id: NodeId,
     /// The workload may make this node a manager.
     pub can_manage: bool,
     /// The certificate has the manager role, or the host will join with a manager token.
     pub is_manager: bool,
+    /// No other host can connect to this one.
+    pub is_outbound_only: bool,
     /// `None` while the daemon is down, and during a call of the node.
     pub node: Option<Box<Node>>,
     pub process: Process,
@@ -96,6 +102,7 @@ impl Machine {
             process: Process::default(),
             can_manage: is_manager,
             is_manager,
+            is_outbound_only: false,
             node: None,
             disk: Disk::new(fsync),
             runtime: SimRuntime::default(),
@@ -141,6 +148,7 @@ impl Machine {
             nano_cpus: 4_000_000_000,
             memory_bytes: 4 << 30,
             feature_level: Some(self.feature_level).filter(|level| *level > 1),
+            outbound_only: self.is_outbound_only.then(private_address),
             ..NodeDescription::default()
         }
     }
@@ -150,8 +158,7 @@ impl Machine {
         if self.id == NodeId::new(1) {
             return LocalAddress::Configured(self.address());
         }
-        let address = SocketAddr::from((PRIVATE_SUBNET.nth(2).unwrap(), 2377));
-        LocalAddress::Detected { address, subnets: vec![PRIVATE_SUBNET] }
+        LocalAddress::Detected { address: private_address(), subnets: vec![PRIVATE_SUBNET] }
     }
 
     /// The `host:port` that the node registers with.
@@ -278,6 +285,12 @@ impl Machine {
 
     pub(crate) const fn has_joined(&self) -> bool {
         self.credentials.is_some()
+    }
+
+    /// Whether the daemon gossips. A metered worker does so only while it has no session.
+    pub(crate) fn gossips(&self) -> bool {
+        let is_metered = |worker: &Worker| worker.mesh_records().ping_interval(self.id).is_some();
+        !(self.has_session() && self.worker().is_some_and(is_metered))
     }
 
     /// Whether the worker is connected to a leader, which may be the local manager.

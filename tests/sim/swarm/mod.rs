@@ -22,6 +22,7 @@ pub(crate) mod jitter;
 mod joins;
 mod local_state;
 mod machine;
+pub(crate) mod metered;
 mod moves;
 pub(crate) mod outages;
 mod outputs;
@@ -82,6 +83,9 @@ const REBALANCE_PHASE_FACTOR: u64 = 4;
 
 /// The same with accidents, because a leader waits two minutes for a late node.
 const ACCIDENT_PHASE_FACTOR: u64 = 3;
+
+/// The same with metered workers, because their tasks are replaced after up to three minutes.
+const METERED_PHASE_FACTOR: u64 = 3;
 
 /// The same with standbys, because a failover needs a complete copy and a long outage.
 const STANDBY_PHASE_FACTOR: u64 = 2;
@@ -268,6 +272,8 @@ struct Scenario {
     cloud: bool,
     /// The only faults are those of [`standbys::alone`] or [`standbys::age`].
     two_managers: bool,
+    /// The workers are outbound-only, and the heartbeat period is long.
+    metered: bool,
 }
 
 /// Runs one seed.
@@ -343,7 +349,7 @@ impl Scenario {
         let workers = usize::try_from(rng.below(4)).unwrap();
         if self.two_managers {
             (2, 0)
-        } else if self.accidents || self.standbys {
+        } else if self.accidents || self.standbys || self.metered {
             (managers.min(3), workers.max(2))
         } else if self.jitter {
             (3, 0)
@@ -358,6 +364,7 @@ impl Scenario {
         let factor = match self {
             Self { standbys: true, .. } | Self { groups: true, .. } => STANDBY_PHASE_FACTOR,
             Self { accidents: true, .. } => ACCIDENT_PHASE_FACTOR,
+            Self { metered: true, .. } => METERED_PHASE_FACTOR,
             Self { rebalance: true, .. } => REBALANCE_PHASE_FACTOR,
             _ => 1,
         };
@@ -441,6 +448,8 @@ impl World {
     fn start(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].feature_level = self.feature_level();
+            self.machines[machine].is_outbound_only =
+                self.scenario.metered && !self.machines[machine].can_manage;
             if self.scenario.accidents || self.scenario.standbys {
                 self.machines[machine].hardware = hardware::Hardware::of_host(machine);
             }

@@ -73,7 +73,11 @@ impl World {
                 return self.leave_and_rejoin(machine);
             }
             Message::Refused | Message::Close(_) => sio::Input::Closed(number),
-            Message::Register(_) | Message::Report(_) | Message::Describe(_) | Message::Ping(_) => {
+            Message::Register(_)
+            | Message::Report(_)
+            | Message::Describe(_)
+            | Message::Ping(_)
+            | Message::PingInterval(_) => {
                 unreachable!()
             }
         };
@@ -93,6 +97,7 @@ impl World {
                 }
                 dio::Input::Heartbeat(id, now)
             }
+            Message::PingInterval(interval) => dio::Input::PingInterval(id, interval),
             Message::Close(reason) => dio::Input::Closed(id, reason),
             Message::Assignments(_) | Message::Leader(_) | Message::Refused => unreachable!(),
         };

@@ -69,6 +69,11 @@ impl World {
         if self.scenario.standbys {
             return self.standby_command();
         }
+        if self.scenario.metered
+            && let Some(command) = self.metered_command()
+        {
+            return Some(command);
+        }
         if self.scenario.groups {
             return self.group_command();
         }
