@@ -90,6 +90,14 @@ pub enum DataplaneError {
     Refused(RefusalReason),
 }
 
+impl DataplaneError {
+    /// Whether the proxy may only be slow, as on an overloaded host.
+    #[must_use]
+    pub const fn is_temporary(&self) -> bool {
+        matches!(self, Self::StartTimeout(_) | Self::Control(_))
+    }
+}
+
 /// The connection to the proxy of one exec root.
 #[derive(Debug)]
 pub struct Dataplane {

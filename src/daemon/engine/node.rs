@@ -137,7 +137,7 @@ impl Handle {
     }
 }
 
-fn port_warning(RefusedPort { key, reason }: RefusedPort) -> Warning {
+fn port_warning(RefusedPort { key, reason, .. }: RefusedPort) -> Warning {
     let text = format!("port {key} is not published on this node: {reason}");
     let mut warning = Warning::new(KIND_PORT, text);
     warning.port = ListenKey::any(key.port, key.protocol).to_string();

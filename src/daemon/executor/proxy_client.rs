@@ -5,7 +5,7 @@
 //! acknowledges all earlier ones. The proxy is started when the first port needs it. If it is
 //! unreachable, every port is reported as refused with the reason, and the table is retried with
 //! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
-//! restarted with the same backoff.
+//! restarted with the same backoff. A proxy that is only slow rejects no task, and is retried sooner.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -33,6 +33,9 @@ use crate::sink::Sink;
 const RETRY_MIN: Duration = Duration::from_millis(200);
 
 const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// The longest delay while the proxy does not respond, so that ports open soon after it does.
+const UNRESPONSIVE_RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// A proxy that ran this long is restarted without backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -88,6 +91,7 @@ impl ProxyClient {
             retry_at: None,
             backoff: RETRY_MIN,
             refused: BTreeSet::new(),
+            last_error: None,
             shared_ports: SharedPorts::default(),
         };
         let thread = Builder::new()
@@ -173,6 +177,8 @@ struct ProxyClientThread {
     backoff: Duration,
     /// Ports whose failure has already been logged.
     refused: BTreeSet<ListenKey>,
+    /// Why the last table did not reach the proxy. A repetition is not logged.
+    last_error: Option<String>,
     shared_ports: SharedPorts,
 }
 
@@ -257,20 +263,27 @@ impl ProxyClientThread {
             self.schedule_retry();
         }
         match result {
-            Ok(refused) => refused,
-            Err(err) => {
-                self.dataplane = None;
-                self.schedule_retry();
-                let reason = error_chain::format(&err);
-                log::error!("{reason}");
-                self.table
-                    .listeners()
-                    .map(|listener| {
-                        refused(&listener.key, format!("port {}: {reason}", listener.key))
-                    })
-                    .collect()
+            Ok(refused) => {
+                self.last_error = None;
+                refused
             }
+            Err(err) => self.refuse_all_ports(&err),
         }
+    }
+
+    /// Handles a table that did not reach the proxy.
+    fn refuse_all_ports(&mut self, err: &DataplaneError) -> Vec<RefusedPort> {
+        let (reason, is_temporary) = (error_chain::format(err), err.is_temporary());
+        self.dataplane = None;
+        if is_temporary {
+            self.backoff = self.backoff.min(UNRESPONSIVE_RETRY_MAX);
+        }
+        self.schedule_retry();
+        if self.last_error.replace(reason.clone()).as_ref() != Some(&reason) {
+            log::error!("{reason}");
+        }
+        let refuse = |key| RefusedPort { key, reason: reason.clone().into(), is_temporary };
+        self.table.listeners().map(|listener| refuse(listener.key)).collect()
     }
 
     fn try_apply(&mut self) -> Result<Vec<RefusedPort>, DataplaneError> {
@@ -340,8 +353,4 @@ impl ProxyClientThread {
             Err(err) => log::warn!("cannot wait for the proxy to exit: {err}"),
         }
     }
-}
-
-fn refused(key: &ListenKey, reason: String) -> RefusedPort {
-    RefusedPort { key: *key, reason: reason.into() }
 }

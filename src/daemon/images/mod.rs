@@ -1,7 +1,8 @@
 //! Gets the images of tasks: from other nodes if they have them, and else from the registry.
 //!
 //! The leader says where and when to fetch (`model::protocol::peer::image`). A node that gets no
-//! response from a leader pulls by itself.
+//! response from a leader pulls by itself. If that fails too, the task is not rejected at once: the
+//! worker retries, and asks the leader again.
 
 mod peer;
 
@@ -55,6 +56,21 @@ pub(crate) struct FetchError {
     pub(crate) error: ImageError,
     /// Why other nodes could not help. May be empty.
     pub(crate) note: String,
+    /// The leader did not respond, so another node may still have the image.
+    pub(crate) is_temporary: bool,
+}
+
+/// Why the leader has named no sources.
+enum NotLocated {
+    NoResponse,
+    /// Has a note for [`FetchError`].
+    Unavailable(String),
+}
+
+impl NotLocated {
+    const fn without_note() -> Self {
+        Self::Unavailable(String::new())
+    }
 }
 
 /// Fetches images into this node's store, and reports what the store can serve.
@@ -106,7 +122,7 @@ impl Fetcher {
         let cluster = self.cluster.read().clone();
         let progress = Arc::clone(&self.progress);
         let fetch = cluster.map(|cluster| Fetch { cluster, name, cancelled, progress });
-        let located = fetch.as_ref().ok_or_else(String::new).and_then(|fetch| {
+        let located = fetch.as_ref().ok_or_else(NotLocated::without_note).and_then(|fetch| {
             let registry = || self.store.digest_for_task(reference, credentials.as_ref()).ok();
             let digest = match reference.digest() {
                 Some(digest) => digest,
@@ -116,10 +132,18 @@ impl Fetcher {
         });
         let (fetch, digest, (sources, _turn)) = match located {
             Ok(located) => located,
-            Err(note) => {
+            Err(NotLocated::NoResponse) => {
+                let pulled =
+                    self.store.pull_if_reachable(reference, credentials, cancelled, report);
+                let note = NO_RESPONSE.to_owned();
+                return pulled
+                    .map_err(|error| Box::new(FetchError { error, note, is_temporary: true }));
+            }
+            Err(NotLocated::Unavailable(note)) => {
                 let pulled =
                     self.store.pull_for_task(reference, credentials, cancelled, None, report);
-                return pulled.map_err(|error| Box::new(FetchError { error, note }));
+                return pulled
+                    .map_err(|error| Box::new(FetchError { error, note, is_temporary: false }));
             }
         };
         let peer = |source| NodePeer { cluster: fetch.cluster.as_ref(), source, image: digest };
@@ -135,7 +159,7 @@ impl Fetcher {
         let pulled =
             self.store.pull_for_task(reference, credentials, cancelled, Some(&copies), &mut count);
         let note = if peers.is_empty() { NO_HOLDER } else { "" }.to_owned();
-        pulled.map_err(|error| Box::new(FetchError { error, note }))
+        pulled.map_err(|error| Box::new(FetchError { error, note, is_temporary: false }))
     }
 
     /// The images that this node can send, or `only` the one with this digest. That one has no
@@ -179,20 +203,21 @@ impl Fetcher {
 }
 
 const NO_HOLDER: &str = "no other reachable node has the image";
+const NO_RESPONSE: &str = "the leader did not respond, so other nodes were not asked";
 
 impl Fetch<'_> {
-    /// Finds the digest of a tag. An error is a note for [`FetchError`].
-    fn resolve(&self, ask_registry: impl FnOnce() -> Option<Digest>) -> Result<Digest, String> {
+    /// Finds the digest of a tag.
+    fn resolve(&self, ask_registry: impl FnOnce() -> Option<Digest>) -> Result<Digest, NotLocated> {
         let ask_leader = |registry_failed| {
             let request = ImageRequest::Resolve { name: self.name.to_owned(), registry_failed };
             match self.receive(&self.cluster.ask_leader(request, Arc::default()))? {
                 ImageResponse::Resolved(digest) => Ok(digest),
-                _ => Err(String::new()),
+                _ => Err(NotLocated::without_note()),
             }
         };
         match ask_leader(false)?.or_else(ask_registry) {
             Some(digest) => Ok(digest),
-            None => ask_leader(true)?.ok_or_else(|| NO_HOLDER.to_owned()),
+            None => ask_leader(true)?.ok_or_else(|| NotLocated::Unavailable(NO_HOLDER.to_owned())),
         }
     }
 
@@ -201,7 +226,7 @@ impl Fetch<'_> {
         &self,
         digest: Digest,
         report: &mut dyn FnMut(PullEvent),
-    ) -> Result<(Sources, Receiver<ImageResponse>), String> {
+    ) -> Result<(Sources, Receiver<ImageResponse>), NotLocated> {
         let request = ImageRequest::Fetch { name: self.name.to_owned(), digest };
         let responses = self.cluster.ask_leader(request, Arc::clone(&self.progress));
         loop {
@@ -211,21 +236,23 @@ impl Fetch<'_> {
                     let status = format!("Waiting for {node} to pull the image");
                     report(PullEvent { id: None, status, progress: None });
                 }
-                _ => return Err(String::new()),
+                _ => return Err(NotLocated::without_note()),
             }
         }
     }
 
-    fn receive(&self, responses: &Receiver<ImageResponse>) -> Result<ImageResponse, String> {
+    fn receive(&self, responses: &Receiver<ImageResponse>) -> Result<ImageResponse, NotLocated> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         while !self.cancelled.load(Ordering::Relaxed) && Instant::now() < deadline {
             match block_on(with_timeout(CANCEL_CHECK_INTERVAL, responses.recv())) {
-                Some(Ok(ImageResponse::Unavailable(note))) => return Err(note),
+                Some(Ok(ImageResponse::Unavailable(note))) => {
+                    return Err(NotLocated::Unavailable(note));
+                }
                 Some(Ok(response)) => return Ok(response),
                 Some(Err(async_channel::RecvError)) => break,
                 None => {}
             }
         }
-        Err("the leader did not respond, so other nodes were not asked".to_owned())
+        Err(NotLocated::NoResponse)
     }
 }

@@ -20,7 +20,7 @@ use super::fetch_layers::fetch_layers;
 use super::manifest::{self, Configuration, Manifest};
 use super::partial;
 use super::record::{Origin, StoredImage};
-use super::registry::Session;
+use super::registry::{RegistryConfig, Session};
 use super::sources::{PeerCopies, Sources};
 use super::store::{Claim, ImageStore, Inner};
 
@@ -81,7 +81,7 @@ impl ImageStore {
         request: &PullRequest<'_>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        let image = self.run_pull(request, progress)?;
+        let image = self.run_pull(request, &self.inner.registry, progress)?;
         self.inner.unresponsive.forget(request.reference.domain());
         if request.reference.digest().is_some() {
             let state = &mut *self.inner.state.lock();
@@ -107,18 +107,40 @@ impl ImageStore {
         copies: Option<&PeerCopies<'_>>,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
-        let credentials = delivered.or_else(|| {
-            let cache = self.inner.credentials.lock();
-            cache.get(&reference.name()).cloned()
-        });
+        let credentials = delivered.or_else(|| self.cached_credentials(reference));
         let credentials = credentials.as_ref();
         let request = PullRequest { copies, credentials, ..PullRequest::new(reference, cancelled) };
-        self.run_pull(&request, progress)
+        self.run_pull(&request, &self.inner.registry, progress)
+    }
+
+    /// Like [`Self::pull_for_task`] without peers, but does not retry a registry that it cannot
+    /// reach. For a caller that retries, and may have another source by then.
+    ///
+    /// # Errors
+    /// As [`pull`](Self::pull).
+    pub fn pull_if_reachable(
+        &self,
+        reference: &Reference,
+        delivered: Option<Credentials>,
+        cancelled: &AtomicBool,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<ImageRecord> {
+        let credentials = delivered.or_else(|| self.cached_credentials(reference));
+        let credentials = credentials.as_ref();
+        let request = PullRequest { credentials, ..PullRequest::new(reference, cancelled) };
+        let config =
+            RegistryConfig { retries_transport_errors: false, ..self.inner.registry.clone() };
+        self.run_pull(&request, &config, progress)
+    }
+
+    fn cached_credentials(&self, reference: &Reference) -> Option<Credentials> {
+        self.inner.credentials.lock().get(&reference.name()).cloned()
     }
 
     fn run_pull(
         &self,
         request: &PullRequest<'_>,
+        config: &RegistryConfig,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<ImageRecord> {
         let reference = &request.reference.clone().with_default_tag();
@@ -135,7 +157,7 @@ impl ImageStore {
         let request = &PullRequest { copies: request.copies.or(stored.as_ref()), ..*request };
         // The registry most likely lacks a loaded image, so do not wait long for it.
         let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.lookup_config(false));
-        let config = quick.as_ref().unwrap_or(&self.inner.registry);
+        let config = quick.as_ref().unwrap_or(config);
         let registry = Session::new(&self.inner, config, reference, request.credentials);
         let root = match request.copies {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),

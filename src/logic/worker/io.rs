@@ -89,6 +89,8 @@ pub enum Input {
 pub struct RefusedPort {
     pub key: ListenKey,
     pub reason: Problem,
+    /// The proxy did not respond, so the port may well be free. That rejects no task.
+    pub is_temporary: bool,
 }
 
 /// The result of an action.

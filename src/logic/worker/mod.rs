@@ -20,7 +20,8 @@
 //!
 //! **Temporary failures** (a full disk, no network) are retried indefinitely while disconnected.
 //! While connected, the task is rejected after [`RETRY_TIMEOUT`] and the managers decide what
-//! follows.
+//! follows. A new session restarts that time and the backoff, because what cut the node off may also
+//! have caused the failures.
 //!
 //! **Fencing.** Assignments below the highest accepted fence are rejected, unless this node is the
 //! only manager. The fence is stored in each task record, and also separately when the leader
@@ -317,6 +318,9 @@ impl Worker {
         self.networks.retain(|id, _| in_use.contains(id));
         self.networks.extend(networks);
         if assignments.complete {
+            if !self.session.is_open() {
+                self.tasks.values_mut().for_each(TaskMachine::reset_start_backoff);
+            }
             self.session.start();
             self.table_hold_until = None;
             for state in self.tasks.values_mut().filter(|state| state.chain_index.is_none()) {
@@ -401,9 +405,11 @@ impl Worker {
                 Some(port) if state.host == HostState::Running && !awaiting_health => {
                     state.status.set_error(routes::bind_error(port).into());
                 }
-                // The container may already be running. Report the error when the task becomes
-                // `Running`.
-                Some(port) if is_starting => state.port_err = routes::bind_error(port),
+                // The container may already be running, or the proxy is only slow. Report the error
+                // when the task becomes `Running`.
+                Some(port) if is_starting || port.is_temporary => {
+                    state.port_err = routes::bind_error(port)
+                }
                 Some(port)
                     if is_dynamic(port.key.port)
                         && state.dynamic_port_attempts < DYNAMIC_PORT_ATTEMPTS_MAX =>

@@ -585,6 +585,14 @@ impl TaskMachine {
         self.retry = Some(Retry { since, at: now.mono + wait, wait });
     }
 
+    /// Forgets the failures of a task that has yet to start.
+    pub(super) fn reset_start_backoff(&mut self) {
+        let is_unstarted = matches!(self.host, HostState::Partial | HostState::Created);
+        if is_unstarted && self.desired() > Desired::Stopped && !self.is_terminal() {
+            self.retry = None;
+        }
+    }
+
     /// Whether the task is still desired and has been retried for so long that the manager should
     /// decide.
     pub(super) fn is_retry_timeout_reached(&self, now: Time) -> bool {

@@ -66,6 +66,7 @@ mod shutdown;
 mod standby;
 mod standby_age;
 mod standby_hint;
+mod starvation;
 mod traffic;
 mod transient_faults;
 mod unreadable_records;

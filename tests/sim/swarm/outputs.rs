@@ -348,8 +348,11 @@ impl World {
                 let refuses = self.faults_enabled && self.random.one_in(Stream::Proxy(machine), 30);
                 let refused = table.listeners().last().filter(|_| refuses);
                 let reason = "address already in use".to_owned();
-                let refused =
-                    refused.map(|it| wio::RefusedPort { key: it.key, reason: reason.into() });
+                let refused = refused.map(|it| wio::RefusedPort {
+                    key: it.key,
+                    reason: reason.into(),
+                    is_temporary: false,
+                });
                 self.machines[machine].table = table;
                 let refused = refused.into_iter().collect();
                 let input = Box::new(wio::Input::RoutesApplied { generation, refused });

@@ -518,7 +518,7 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> Result<T, StepError> {
 impl StepError {
     /// Adds the remedy to a pull error that the registry's access control caused.
     fn pulling(failed: FetchError, image: &Reference, has_credentials: bool) -> Self {
-        let FetchError { error, note } = failed;
+        let FetchError { error, note, is_temporary } = failed;
         let is_denied = error.kind() == ErrorKind::Denied;
         let mut step_error = Self::from(error);
         let (mut problem, registry) = (step_error.err, image.domain());
@@ -539,6 +539,7 @@ impl StepError {
             problem = problem.suffixed(&format!("; {note}"));
         }
         step_error.err = problem;
+        step_error.temporary |= is_temporary;
         step_error
     }
 

@@ -180,7 +180,10 @@ impl SharedPorts {
             |key: &ListenKey| key.port == DNS_PORT && key.ip.is_some_and(|it| it.is_loopback());
         let conflicts = self.conflicts.iter().filter(|(key, _)| !is_stub(key));
         refused.extend(conflicts.map(|(key, warning)| (*key, warning.clone())));
-        refused.into_iter().map(|(key, reason)| RefusedPort { key, reason }).collect()
+        refused
+            .into_iter()
+            .map(|(key, reason)| RefusedPort { key, reason, is_temporary: false })
+            .collect()
     }
 
     /// The cause and remedy for a key that `socket` occupies.

@@ -479,14 +479,7 @@ impl Harness {
                 self.step(Input::Exited { task: id(target), exit });
             }
             "probed" => self.finish_probe(id(target), text),
-            "applied" => {
-                let refused = text.split_once(' ').map(|(port, reason)| RefusedPort {
-                    key: ListenKey::any(port.parse().unwrap(), Protocol::Tcp),
-                    reason: reason.into(),
-                });
-                let (generation, refused) = (target.parse().unwrap(), Vec::from_iter(refused));
-                self.step(Input::RoutesApplied { generation, refused });
-            }
+            "applied" => self.apply_routes(target.parse().unwrap(), text),
             "mesh" => self.send_mesh_record(id(target), text),
             "unmesh" => {
                 let removed = vec![RecordKey::Task(NETWORK, id(target))];
@@ -504,6 +497,16 @@ impl Harness {
             "restart" => self.restart(rest),
             _ => panic!("unknown command {line:?}"),
         }
+    }
+
+    /// Confirms a route table. `text` may have a refused port and the reason.
+    fn apply_routes(&mut self, generation: u64, text: &str) {
+        let refused = text.split_once(' ').map(|(port, reason)| RefusedPort {
+            key: ListenKey::any(port.parse().unwrap(), Protocol::Tcp),
+            reason: reason.into(),
+            is_temporary: false,
+        });
+        self.step(Input::RoutesApplied { generation, refused: Vec::from_iter(refused) });
     }
 }
 

@@ -392,7 +392,7 @@ impl World {
             Event::ProbeFinished { task, healthy } => self.finish_probe(self.newest(task), healthy),
             Event::Applied { refused } => {
                 let key = ListenKey::any(80, Protocol::Tcp);
-                let port = RefusedPort { key, reason: "taken".into() };
+                let port = RefusedPort { key, reason: "taken".into(), is_temporary: false };
                 let refused = if refused { vec![port] } else { Vec::new() };
                 self.step(Input::RoutesApplied { generation: self.generation, refused });
             }

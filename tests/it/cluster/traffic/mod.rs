@@ -50,10 +50,10 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// Stops a node's proxy until it is dropped. Only the direct path carries traffic meanwhile.
-struct StoppedProxy(Pid);
+pub(super) struct StoppedProxy(Pid);
 
 impl StoppedProxy {
-    fn of(node: &Node) -> Self {
+    pub(super) fn of(node: &Node) -> Self {
         let pid = Pid::from_raw(node.proxy_pid());
         kill(pid, Signal::SIGSTOP).unwrap();
         Self(pid)
