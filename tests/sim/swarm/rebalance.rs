@@ -9,6 +9,7 @@ use skep_base::time::Span;
 use skep_logic::command::Command;
 use skep_logic::restore_state::hold_reason;
 use skep_logic::store::Store;
+use skep_model::node::Availability;
 use skep_model::service::{Mode, OnDisconnect, PublishMode, Service};
 use skep_model::task::{Task, TaskState};
 
@@ -64,6 +65,10 @@ impl ReferenceState {
         };
         let Some(old) = self.store.tasks_of_service(service.id).find(is_replaced) else { return };
         let Some(from) = old.node.filter(|from| !is_unstable(*from)) else { return };
+        // A drain also keeps a start-first replica until its successor runs.
+        if self.store.node(from).is_some_and(|it| it.spec.availability == Availability::Drain) {
+            return;
+        }
         let count_on = |node| {
             let tasks = self.store.tasks_of_service(service.id);
             tasks.filter(|it| it.id != task.id && is_desired(it) && it.node == Some(node)).count()
