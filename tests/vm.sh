@@ -66,11 +66,9 @@ packages=systemd,systemd-sysv,dbus,udev,runc,nftables,iproute2,curl,kmod,apparmo
 # The name of the cached system changes with its packages.
 work=$cache/run-$$ system=$cache/system-$arch-$(cksum <<<"$packages$servers$downloads" | cut -d" " -f1).tar
 mkdir -p "$work"
-qemu= foreign= mounted=
+qemu=
 cleanup() {
   [ -z "$qemu" ] || kill -9 "$qemu" 2>/dev/null || :
-  [ -z "$foreign" ] || echo -1 >"$foreign"
-  [ -z "$mounted" ] || umount "$mounted"
   [ -n "$keep" ] || rm -rf "$work"
 }
 trap cleanup EXIT
@@ -79,28 +77,14 @@ trap cleanup EXIT
 system() {
   [ -e "$system" ] && return 0
   say "making the system (a few minutes, once)"
-  [ "$arch" = "$(dpkg --print-architecture)" ] || run_foreign
   # The packages in $downloads and their dependencies go to /srv/packages, for the guest to install.
   local download='mkdir -p "$1/srv/packages/partial" && APT_CONFIG=$MMDEBSTRAP_APT_CONFIG apt-get -qq install'
   download+=' --download-only -o Dir::Cache::archives="$1/srv/packages"'
-  mmdebstrap --quiet --variant=minbase --architectures="$arch" --skip=check/qemu \
+  with_user_emulation "$arch" mmdebstrap --quiet --variant=minbase --architectures="$arch" --skip=check/qemu \
     ${downloads:+"--customize-hook=$download $downloads"} \
     --include="$packages$servers" \
     "$(. /etc/os-release && echo "${VERSION_CODENAME:-bookworm}")" "$system.new.tar"
   mv "$system.new.tar" "$system"
-}
-
-# Programs for arm64 run on this machine until the script ends, where they do not anyway.
-run_foreign() {
-  local formats=/proc/sys/fs/binfmt_misc
-  need_packages qemu-aarch64-static:qemu-user-static
-  [ -e "$formats/register" ] || { mount -t binfmt_misc binfmt_misc "$formats" && mounted=$formats; }
-  [ ! -e "$formats/qemu-aarch64" ] || return 0
-  # An earlier run may have been killed.
-  [ ! -e "$formats/skep-arm64" ] || echo -1 >"$formats/skep-arm64"
-  printf %s ':skep-arm64:M::\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\xb7\x00:\xff\xff\xff\xff\xff\xff\xff\x00\xff\xff\xff\xff\xff\xff\xff\xff\xfe\xff\xff\xff:/usr/bin/qemu-aarch64-static:F' \
-    >"$formats/register"
-  foreign=$formats/skep-arm64
 }
 
 initramfs() {

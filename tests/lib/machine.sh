@@ -4,6 +4,8 @@
 #   need_machine amd64|arm64         sets `machine`: a folder with boot/vmlinuz-* and root
 #   prepare_arm WORK BINARY TEST     sets `emulated`: the command that runs an emulated one with BINARY as /skep
 #                                    until the shell script TEST ends; its console is WORK/console
+#   with_user_emulation ARCHITECTURE COMMAND…
+#                                    runs a command that executes programs of a Debian architecture, as in a chroot
 
 need_machine() {
   local package file modules
@@ -37,6 +39,32 @@ need_arm_emulator() {
   need_packages qemu-system-aarch64:qemu-system-arm
   [ -e /usr/lib/ipxe/qemu/efi-virtio.rom ] || apt_get ipxe-qemu
 }
+
+# Registers QEMU in binfmt_misc until the command ends, unless this machine already runs such programs.
+with_user_emulation() (
+  local formats=/proc/sys/fs/binfmt_misc name=skep-$1 processor rule undo=:
+  case $1 in
+  "$(dpkg --print-architecture)") "${@:2}"; exit ;;
+  arm64) processor=aarch64 ;;
+  armhf) processor=arm ;;
+  amd64) processor=x86_64 ;;
+  esac
+  need_packages "qemu-$processor-static:qemu-user-static"
+  if [ ! -e "$formats/register" ]; then
+    mount -t binfmt_misc binfmt_misc "$formats"
+    undo="umount $formats"
+  fi
+  if [ ! -e "$formats/qemu-$processor" ]; then
+    # An earlier run may have been killed.
+    [ ! -e "$formats/$name" ] || echo -1 >"$formats/$name"
+    rule=$(grep '^:' "/usr/lib/binfmt.d/qemu-$processor.conf")
+    printf %s "${rule/#:qemu-$processor:/:$name:}" >"$formats/register"
+    undo="echo -1 >$formats/$name; $undo"
+  fi
+  # shellcheck disable=SC2064 # The commands are known now.
+  trap "$undo" EXIT
+  "${@:2}"
+)
 
 prepare_arm() {
   local work=$1 binary=$2 test=$3
