@@ -12,7 +12,8 @@ cd "$top"
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
   standby:25 hint:10 boards:40 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3
-  upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30)
+  upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30
+  arm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
   stack_config docker_swarm cloud connections metered)
@@ -170,6 +171,9 @@ stage_vm() {
 
 # The guide for two machines on two booted VMs with USB disks: upgrades, shutdowns, power cuts and cron.
 stage_booted() { tests/long/booted/run.sh; }
+
+# The README, a read-only root and skep's memory on booted ARM machines: 64-bit with 16 KiB pages, and 32-bit.
+stage_arm() { tests/long/booted/arm.sh; }
 
 # Builds the static binary of the tree in a directory, and prints the path of a copy.
 static_binary() {

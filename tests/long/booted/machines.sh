@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # run.sh sets $cache and $work.
+# shellcheck shell=bash disable=SC2154 # The calling script sets $cache and $work.
 # The emulated machines pi1 and pi2, each with a card and a USB disk. The caller's network namespace is
 # their router, with DHCP, DNS and a registry. pi2 has no memory cgroup, like a stock Pi.
 
@@ -6,6 +6,11 @@ router=192.168.1.1
 mirror=$router:5000
 declare -A addresses=([pi1]=192.168.1.11 [pi2]=192.168.1.12) emulator_pids
 server_pids=()
+
+# The emulator and the kernel options of its processor. A guest on a busy host would miscalibrate its clock.
+emulator=(qemu-system-x86_64 -machine q35 -cpu 'Nehalem,+rdrand')
+processor_options=(console=ttyS0 no_timer_check tsc=reliable
+  "tsc_early_khz=$(awk '/MHz/ { print int($4 * 1000); exit }' /proc/cpuinfo)")
 
 mac_of() { echo "52:54:00:00:00:0${1#pi}"; }
 
@@ -63,17 +68,16 @@ new_disks() {
   format_disk "$work/$1-ssd.img" 2048 -L ssd -E "offset=$partition_offset,lazy_itable_init=0,root_owner=1000:1000"
 }
 
-# Starts a machine without its USB disk.
+# Starts a machine without its USB disk.   usage: power_on MACHINE [KERNEL_OPTION…]
 power_on() {
-  local kernel_line=("systemd.hostname=$1" console=ttyS0 loglevel=4 fsck.repair=yes net.ifnames=0 lsm=capability)
+  local kernel_line=("systemd.hostname=$1" root=/dev/vda1 loglevel=4 fsck.repair=yes net.ifnames=0 lsm=capability
+    "${processor_options[@]}" "${@:2}")
   [ "$1" = pi1 ] || kernel_line+=(cgroup_disable=memory)
   # These make an emulated processor several times faster.
   kernel_line+=(mitigations=off nokaslr norandmaps init_on_alloc=0 audit=0 cryptomgr.notests systemd.show_status=0
     initcall_blacklist=ftrace_check_for_weak_functions)
-  # A guest on a busy host would miscalibrate its clock.
-  kernel_line+=(no_timer_check tsc=reliable "tsc_early_khz=$(awk '/MHz/ { print int($4 * 1000); exit }' /proc/cpuinfo)")
   rm -f "$work/$1.monitor"
-  qemu-system-x86_64 -nodefaults -display none -machine q35 -accel tcg -cpu Nehalem,+rdrand -m 1024 \
+  "${emulator[@]}" -nodefaults -display none -accel tcg -m 1024 \
     -monitor "unix:$work/$1.monitor,server,nowait" -serial "file:$work/$1.console" \
     -kernel "$cache/kernel" -initrd "$cache/initramfs.img" -append "${kernel_line[*]}" \
     -drive "if=virtio,cache=unsafe,format=raw,file=$work/$1-card.img" -device qemu-xhci \
@@ -113,6 +117,14 @@ shut_down() {
   WAIT_SECONDS=300 wait_for "$1 to switch itself off" are_gone "${emulator_pids[$1]}"
   forget_machine "$1"
 }
+
+# Like `eventually`, with time for an emulated processor.
+in_time() {
+  WAIT_SECONDS=240 POLL_SECONDS=3 poll prints_exactly "${@:2}" || say "timed out"
+  expect "$@"
+}
+
+is_healthy() { skep_on "$1" check --cluster --strict >/dev/null && echo yes; }
 
 print_diagnostics() {
   local name

@@ -17,14 +17,6 @@ substitute() {
   printf '%s\n' "${text//'32 4 * * * root'/$(date --utc --date '2 minutes' '+%-M %-H') * * * root}"
 }
 
-# Like `eventually`, with time for an emulated processor.
-in_time() {
-  WAIT_SECONDS=240 POLL_SECONDS=3 poll prints_exactly "${@:2}" || say "timed out"
-  expect "$@"
-}
-
-is_healthy() { skep_on "$1" check --cluster --strict >/dev/null && echo yes; }
-
 # usage: query MACHINE PSQL_OPTION…
 query() { PGPASSWORD=$password PGCONNECT_TIMEOUT=20 psql -h "${addresses[$1]}" -U postgres -XqAt "${@:2}"; }
 

@@ -1,4 +1,4 @@
-# shellcheck shell=bash disable=SC2154 # run.sh sets $cache.
+# shellcheck shell=bash disable=SC2154 # The calling script sets $cache.
 # Builds the card image of the booted machines: Debian 13 with the services of Raspberry Pi OS, the
 # user pi, and a USB disk in fstab. It is stripped of what an emulated processor is slow at.
 
@@ -14,14 +14,20 @@ format_disk() {
     "${@:3}" "$1" "$(($2 - (partition_offset >> 20)))M"
 }
 
-bootstrap() {
-  local mirror_url packages=(linux-image-amd64 systemd-sysv libpam-systemd dbus udev e2fsprogs network-manager
-    avahi-daemon openssh-server openssl sudo cron curl runc nftables iproute2 procps busybox-static)
+# Installs Debian into a directory.   usage: install_debian ROOT MMDEBSTRAP_OPTION…
+install_debian() {
+  local mirror_url
   apt_lists
   # shellcheck disable=SC2016 # apt expands the field.
   mirror_url=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-  INITRD=No unshare --mount mmdebstrap --quiet --variant=minbase --include="${packages[*]}" \
-    --dpkgopt=force-unsafe-io "$suite" "$1" "$mirror_url"
+  INITRD=No unshare --mount mmdebstrap --quiet --skip=check/qemu "${@:2}" "$suite" "$1" "$mirror_url"
+}
+
+# usage: bootstrap ROOT ARCHITECTURE EXTRA_PACKAGE…
+bootstrap() {
+  local packages=(systemd-sysv libpam-systemd dbus udev e2fsprogs network-manager avahi-daemon openssh-server
+    openssl sudo cron curl runc nftables iproute2 procps busybox-static "${@:3}")
+  install_debian "$1" --variant=minbase --architectures="$2" --include="${packages[*]}" --dpkgopt=force-unsafe-io
   # The machines have no uplink, and dpkg must sync as it does on a real card.
   rm -f "$1"/etc/{apt/sources.list,dpkg/dpkg.cfg.d/99mmdebstrap}
 }
@@ -46,13 +52,14 @@ module_files() {
 }
 
 # Decompresses the modules that the machines load, and deletes the other drivers.
+#   usage: reduce_modules ROOT OBJCOPY
 reduce_modules() {
   local file filters
   mapfile -t filters < <(find "$1/lib/modules" -name 'nft_*' -printf '%f\n' | cut -d. -f1)
   module_files "$1" "${boot_modules[@]}" "${filters[@]}" xhci_pci usb_storage sd_mod autofs4 overlay veth tun \
     loop dummy bridge {tcp,udp,unix}_diag nf_conntrack_netlink | while read -r file; do
     unxz "$file"
-    objcopy --remove-section .BTF "${file%.xz}"
+    "$2" --remove-section .BTF "${file%.xz}"
   done
   find "$1/lib/modules" -name '*.xz' ! -path '*/kernel/net/*' ! -path '*/kernel/lib/*' -delete
   chroot "$1" depmod "$(basename "$1"/lib/modules/*)"
@@ -94,6 +101,14 @@ build_initramfs() {
   rm -r "$tree"
 }
 
+# Turns a directory into the kernel and the card image. The image appears last, and marks a complete cache.
+pack_card() {
+  mv "$1"/boot/vmlinuz-* "$cache/kernel"
+  format_disk "$cache/card.new" 4096 -L rootfs -d "$1"
+  rm -rf "$1"
+  mv "$cache/card.new" "$cache/card.img"
+}
+
 # Leaves card.img, kernel, initramfs.img and the ssh key in $cache.
 need_system() {
   local root=$cache/root
@@ -101,13 +116,10 @@ need_system() {
   need_packages mmdebstrap:mmdebstrap unxz:xz-utils objcopy:binutils
   say "building the card image (a few minutes, once)"
   rm -rf "$cache" && mkdir -p "$cache"
-  bootstrap "$root"
+  bootstrap "$root" amd64 linux-image-amd64
   configure_system "$root"
-  reduce_modules "$root"
+  reduce_modules "$root" objcopy
   reduce_units "$root"
   build_initramfs "$root"
-  mv "$root"/boot/vmlinuz-* "$cache/kernel"
-  format_disk "$cache/card.new" 4096 -L rootfs -d "$root"
-  rm -rf "$root"
-  mv "$cache/card.new" "$cache/card.img"
+  pack_card "$root"
 }
