@@ -173,6 +173,7 @@ stage_vm() {
 stage_booted() { tests/long/booted/run.sh; }
 
 # The README, a read-only root and skep's memory on booted ARM machines: 64-bit with 16 KiB pages, and 32-bit.
+# Two emulated managers lose their leader on a busy host, so this needs an idle machine.
 stage_arm() { tests/long/booted/arm.sh; }
 
 # Builds the static binary of the tree in a directory, and prints the path of a copy.
