@@ -232,6 +232,10 @@ fn upgrade(options: &UpgradeOptions<'_>) -> Result<String, String> {
     let UpgradeOptions { file, data_root, is_dry_run, rejoin } = *options;
     require_root()?;
     let (daemon, program) = find_installation(data_root)?;
+    // The program's own path only restarts the daemon.
+    if let Some(reason) = upgrade::root_obstacle(&program, data_root).filter(|_| file != program) {
+        return Err(format!("this node was not upgraded: {reason}. See 'skep help hardware'"));
+    }
     let data_level = skep_host::install::stored_level::required(data_root);
     // The installed release must accept the file too, or a rollback would fail.
     let args = daemon_args(data_root);

@@ -7,6 +7,7 @@ use skep_base::error_chain;
 use skep_host::install::installed::{self, InstalledError, RunningDaemon};
 pub use skep_host::install::staging::ReleaseFile;
 use skep_host::install::staging::{self, Staging};
+use skep_host::install::upgrade;
 use skep_model::engine::upgrade::NodeUpgrade;
 use skep_model::image::digest::Digest;
 
@@ -83,6 +84,9 @@ impl<'a> Upgrader<'a> {
             return Ok(Some("its daemon.json has \"cluster-upgrade\": false"));
         }
         let staging = self.staging();
+        if let Some(reason) = upgrade::root_obstacle(staging.program, staging.data_root) {
+            return Ok(Some(reason));
+        }
         match RunningDaemon::find(staging.data_root, |_| staging.exec_root.to_owned()) {
             Ok(_) => Ok(None),
             Err(InstalledError::Unmanaged { .. }) => Ok(Some(

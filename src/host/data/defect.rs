@@ -39,8 +39,8 @@ impl Defect {
         }
     }
 
-    /// The defect of the directory of a volume, or of a bind source.
-    pub(super) fn of_data(path: &Path) -> Option<Self> {
+    /// The defect of the directory of a volume, of a bind source or of the program.
+    pub(crate) fn of_data(path: &Path) -> Option<Self> {
         let found = inspect(path)?;
         let is_system = SYSTEM_MOUNT_POINTS.iter().any(|it| found.mount_point == Path::new(it));
         if found.is_read_only {

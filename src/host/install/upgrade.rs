@@ -18,7 +18,9 @@ use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::io_error::ignore_not_found;
 use skep_model::engine::upgrade;
 use skep_os::child::{self, ChildError};
+use skep_os::file_system::FileSystem;
 
+use crate::data::defect::Defect;
 use crate::install::installed::{InstalledError, RunningDaemon};
 use crate::install::systemd;
 
@@ -102,6 +104,19 @@ pub struct Requirements<'a> {
 }
 
 impl_debug!(Requirements<'_> { data_level, .. });
+
+/// Why the root file system allows no upgrade of `program`. If only the program were in memory, a
+/// reboot would bring back a release that may no longer read the data root.
+#[must_use]
+pub fn root_obstacle(program: &Path, data_root: &Path) -> Option<&'static str> {
+    let keeps_data = || FileSystem::of(data_root).is_ok_and(|it| !it.is_in_memory);
+    match Defect::of_data(program)? {
+        Defect::ReadOnly => Some("its program is on a read-only root, and needs a new disk image"),
+        Defect::InMemory | Defect::Overlay => keeps_data().then_some(
+            "its root is in memory, so a reboot would undo the upgrade, and it needs a new disk image",
+        ),
+    }
+}
 
 /// Makes the checks of [`upgrade`] without replacing `program`.
 ///

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::fixture::{PI1, PI2, Site};
 use crate::cluster::task_nodes;
-use crate::node::{Node, run_checked};
+use crate::node::{CommandOutput, Node, SKEP, run_checked};
 
 /// Covers a directory of the node with an overlay on a tmpfs, and restarts its daemon.
 fn cover(node: &mut Node, directory: &Path) {
@@ -69,4 +69,18 @@ fn a_node_whose_data_root_is_on_an_overlay_is_reported_and_avoided() {
     site.run("compose up -d");
     assert!(site.fails("compose move pi2").contains("is on an overlay"));
     site.wait_on("db", PI1);
+}
+
+#[test]
+fn a_program_in_memory_is_not_upgraded() {
+    let mut node = Node::start();
+    let (directory, program) = (node.dir.join("disk"), node.dir.join("disk/skep"));
+    std::fs::create_dir(&directory).unwrap();
+    run_checked(Command::new("install").arg(SKEP).arg(&program));
+    cover(&mut node, &directory);
+    node.stop_daemon();
+    let mut upgrade = node.command(&program);
+    upgrade.args(["upgrade", "--data-root"]).arg(node.data_root()).arg(SKEP);
+    let refusal = CommandOutput::from_output(upgrade.output().unwrap());
+    assert!(refusal.code == 1 && refusal.err.contains("needs a new disk image"), "{refusal:?}");
 }
