@@ -29,7 +29,8 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(420);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The remedy for a node that no manager can upgrade.
-const BY_HAND: &str = "copy the folder to that node, and run 'sudo sh install.sh .' in it";
+const BY_HAND: &str =
+    "copy the folder to that node or its image, and run 'sudo sh install.sh .' in it";
 
 /// A node that needs the release.
 struct Target {
