@@ -2,7 +2,7 @@
 
 use std::io::{self, Cursor, Read};
 use std::net::TcpListener;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
@@ -349,4 +349,20 @@ fn layer_is_unpacked_during_its_download() {
     let dir = TempDir::new();
     let store = open(&dir.path("store"));
     assert_complete(&store, &pull(&store, &[&Waiting(dir.path("store/tmp"))]).unwrap());
+}
+
+/// A later task with the same image waits for the cancelled pull, although it may have peers.
+#[test]
+fn a_cancelled_pull_does_not_retry_the_registry() {
+    static CANCELLED: AtomicBool = AtomicBool::new(false);
+    let registry = MockRegistry::start(|_, _| {
+        CANCELLED.store(true, Ordering::Relaxed);
+        MockResponse::new(503, b"")
+    });
+    let dir = TempDir::new();
+    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let reference = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
+    store.pull_for_task(&reference, None, &CANCELLED, None, &mut |_| {}).unwrap_err();
+    let is_get = |line: &str| line.starts_with("GET") && line.contains("/manifests/");
+    assert_eq!(registry.requests().iter().filter(|request| is_get(&request.line)).count(), 1);
 }

@@ -40,6 +40,9 @@ const LOGINS_MAX: usize = 3;
 /// exceed this in total.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
+/// How often the wait before a retry checks whether the session was cancelled.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 type Attempt<T> = std::result::Result<T, Failure>;
 
 /// One HTTP request.
@@ -90,6 +93,8 @@ pub(super) struct Endpoint<'a> {
     authorizations: Mutex<BTreeMap<String, String>>,
     /// A timeout made the session skip this mirror, or this registry's HTTPS.
     pub(super) has_timed_out: AtomicBool,
+    /// No request is retried once this is set.
+    pub(super) cancelled: Option<&'a AtomicBool>,
 }
 
 /// The state that the first request creates.
@@ -120,6 +125,7 @@ impl<'a> Endpoint<'a> {
             client: OnceLock::new(),
             authorizations: Mutex::default(),
             has_timed_out: AtomicBool::new(false),
+            cancelled: None,
         }
     }
 
@@ -177,8 +183,20 @@ impl<'a> Endpoint<'a> {
                 return Err(*failure.error);
             }
             debug!("{}: retrying in {delay:?}", failure.error);
-            thread::sleep(delay);
+            if !self.sleep_unless_cancelled(delay) {
+                return Err(*failure.error);
+            }
         }
+    }
+
+    /// Returns false as soon as the session is cancelled.
+    fn sleep_unless_cancelled(&self, delay: Duration) -> bool {
+        let started = Instant::now();
+        while !self.cancelled.is_some_and(|it| it.load(Ordering::Relaxed)) {
+            let Some(remaining) = delay.checked_sub(started.elapsed()) else { return true };
+            thread::sleep(remaining.min(CANCEL_CHECK_INTERVAL));
+        }
+        false
     }
 
     /// Whether the endpoint may use plain HTTP, for itself and for its token service.

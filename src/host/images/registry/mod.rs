@@ -19,7 +19,7 @@ mod response;
 mod tls;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use log::warn;
@@ -148,6 +148,12 @@ impl<'a> Session<'a> {
             mirror_errors: Mutex::default(),
             store,
         }
+    }
+
+    /// Makes the session stop retrying once `cancelled` is set.
+    pub(super) const fn cancelled_by(mut self, cancelled: &'a AtomicBool) -> Self {
+        self.registry.cancelled = Some(cancelled);
+        self
     }
 
     /// Only checks that the registry accepts the credentials.
