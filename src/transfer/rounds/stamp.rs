@@ -94,6 +94,15 @@ pub(super) fn write_back(file: &File, wait: bool) -> io::Result<()> {
     Ok(())
 }
 
+/// Cleans the dirty pages of a source file, so that a later write through a mapping changes its
+/// status. Succeeds on a disk that has failed, which saves no write any more but must stay readable.
+pub(super) fn clean_source(file: &File) -> io::Result<()> {
+    match write_back(file, true) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)) => Ok(()),
+        result => result,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -145,7 +145,7 @@ impl Watch {
             return Ok(dirty.map(|_| set));
         }
         let start = Instant::now();
-        stamp::write_back(&content.file, true)?;
+        stamp::clean_source(&content.file)?;
         self.flush_time = start.elapsed();
         self.avoidable_time = self.flush_time.saturating_sub(hash_time);
         Ok(Some(set))

@@ -305,7 +305,7 @@ impl Scanner<'_> {
                 stamp = None;
             } else if stamp.is_some() {
                 let start = Instant::now();
-                stamp::write_back(&content.file, true)?;
+                stamp::clean_source(&content.file)?;
                 self.avoidable_time += start.elapsed();
             }
             if let Some(stamp) = stamp
