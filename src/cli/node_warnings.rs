@@ -132,7 +132,7 @@ pub(super) fn check_can_restart<'a>(
             continue;
         };
         let node: Node = client.get(&format!("/nodes/{id}"))?;
-        let mut problem = remedy;
+        let mut problem = remedy.separated_by(": ");
         problem.cause = sanitize(&format!(
             "nothing was stopped, because on node {}, {}",
             node.description.hostname,

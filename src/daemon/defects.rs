@@ -8,10 +8,13 @@ use skep_host::data::defect::Defect;
 use skep_logic::data::written_data;
 use skep_model::data_name::DataName;
 use skep_model::engine::diagnosis::{KIND_DATA_ROOT, KIND_STORAGE, Warning};
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, argument};
 use skep_model::task::Task;
+use skep_os::hostname;
 
+use crate::handle::SwarmState;
 use crate::host::Host;
+use crate::storage::node_files;
 
 /// The defect of the data root, if it keeps tasks from starting.
 pub(crate) fn blocking(data_root: &Path) -> Option<Defect> {
@@ -19,11 +22,20 @@ pub(crate) fn blocking(data_root: &Path) -> Option<Defect> {
 }
 
 /// The warnings about the data root, and about the data that these local tasks write.
-pub(crate) fn warnings(host: &Host, tasks: &[Arc<Task>]) -> Vec<Warning> {
+pub(crate) fn warnings(host: &Host, state: SwarmState, tasks: &[Arc<Task>]) -> Vec<Warning> {
     let root_defect = Defect::of_data_root(host.data.path());
     let mut warnings = Vec::from_iter(root_defect.map(|defect| {
         let kind = if defect.blocks_tasks() { KIND_DATA_ROOT } else { KIND_STORAGE };
-        Warning::new(kind, defect.in_data_root(host.data.path()))
+        let problem = match (defect, state) {
+            (Defect::ReadOnly, SwarmState::Active { node, manager, .. }) => {
+                let managers = node_files::read_managers(&host.data).unwrap_or_default();
+                let others = managers.iter().filter(|it| it.node != node).count();
+                let cause = defect.describe_data_root(host.data.path());
+                with_rescue(cause, manager.then_some(others), &argument(&hostname::read()))
+            }
+            _ => defect.in_data_root(host.data.path()),
+        };
+        Warning::new(kind, problem)
     }));
     // The warning about the data root covers its volumes.
     let is_uncovered = |name: &DataName| name.is_bind() || root_defect.is_none();
@@ -37,6 +49,34 @@ pub(crate) fn warnings(host: &Host, tasks: &[Arc<Task>]) -> Vec<Warning> {
         }
     }
     warnings
+}
+
+/// Adds the way to rescue the data of the read-only node `name`. If that is a manager, it depends on
+/// the number of `other_managers`, because a move needs a quorum that can write.
+fn with_rescue(cause: String, other_managers: Option<usize>, name: &str) -> Problem {
+    let problem = Problem::new(cause)
+        .separated_by(". ")
+        .advise("Do not restart this node while it has data to rescue.");
+    let problem = match other_managers {
+        Some(0) => problem
+            .mention(
+                " The cluster cannot change, so save it to another disk with",
+                "skep backup FILE",
+            )
+            .mention(" and", "skep compose backup FOLDER")
+            .mention(". Then switch this node off, and on a worker run", "skep takeover FILE"),
+        Some(1) => problem
+            .mention(" Save each volume to another disk with", "skep volume export -o FILE VOLUME")
+            .mention(". If the other manager leads, run", format!("skep node demote {name}"))
+            .mention(" and", "skep compose move NODE")
+            .mention(" there. Otherwise switch this node off, and run", "skep takeover")
+            .advise(" on the other"),
+        Some(_) | None => problem
+            .mention(" On a manager, run", "skep compose move NODE")
+            .mention(" or", "skep volume move VOLUME NODE")
+            .advise(". Then switch this node off, and replace its disk"),
+    };
+    problem.mention(". See", "skep help recovery")
 }
 
 /// The problems of the selected volumes and claimed bind sources that the task mounts writable.

@@ -102,7 +102,7 @@ pub(crate) fn archive_sizes(
     Ok(sizes.split(',').map(|it| it.parse().unwrap_or(0)).collect())
 }
 
-/// What a node has at each name. Fails unless its disks have room for these further bytes.
+/// What a node has at each name. Fails unless its disks can keep these further bytes.
 pub(crate) fn check_space(
     node: &Client,
     host: &str,
@@ -112,6 +112,9 @@ pub(crate) fn check_space(
     for (name, bytes) in needs {
         let path = format!("/skep/data?name={}&size=true", encode(name.as_str()));
         let status: DataStatus = node.get(&path).map_err(|it| from_node(host, it))?;
+        if !status.obstacle.is_empty() {
+            return Err(plain(Problem::new(format!("on {host}, {}", status.obstacle)).about(name)));
+        }
         if let Some(FreeSpace { device, bytes: free }) = status.free_space {
             let total = totals.entry(device).or_default();
             *total = total.saturating_add(*bytes);

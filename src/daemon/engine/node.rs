@@ -112,7 +112,11 @@ impl Handle {
         let request = |reply_tx| Request::LocalTasks { reply_tx };
         let tasks = matches!(self.swarm(), SwarmState::Active { .. })
             .then(|| self.send_request_with_timeout(TASKS_TIMEOUT_SECS, request));
-        defects::warnings(&self.shared.host, &tasks.and_then(Result::ok).unwrap_or_default())
+        defects::warnings(
+            &self.shared.host,
+            self.swarm(),
+            &tasks.and_then(Result::ok).unwrap_or_default(),
+        )
     }
 
     /// Describes the containers that stay paused, and the pulls that hang.

@@ -62,15 +62,10 @@ impl Defect {
         if self != Self::ReadOnly {
             return self.with_relocation(path);
         }
-        Problem::new(self.describe_data_root(path))
-            .separated_by(". ")
-            .mention(
-                "Do not restart this node yet. On a manager, rescue its data with",
-                "skep compose move NODE",
-            )
-            .mention(" or", "skep volume move VOLUME NODE")
-            .mention(", or save it with", "skep compose backup FOLDER")
-            .advise(". Then replace the disk")
+        Problem::new(self.describe_data_root(path)).separated_by(". ").mention(
+            "Do not restart this node before you have rescued its data: see",
+            "skep help recovery",
+        )
     }
 
     /// The defect of a data root, and how to choose another one.
@@ -135,18 +130,21 @@ impl Volumes {
     /// Fails if this node could not run the services of this data, or would lose it in a reboot.
     pub(super) fn check_can_receive(&self, name: &DataName) -> Result<(), DataError> {
         let data_root = &self.mounter.data_root;
-        let refuse = |problem: Problem| Err(DataError::Volume(problem));
-        match Defect::of_data_root(data_root) {
-            Some(Defect::ReadOnly) => {
-                return refuse(Defect::ReadOnly.describe_data_root(data_root).into());
+        let data =
+            |state: &str| Problem::new(format!("{} would be {state}", name.describe())).about(name);
+        let problem = match (Defect::of_data_root(data_root), self.defect(name)) {
+            (Some(Defect::ReadOnly), _) => Problem::new(
+                Defect::ReadOnly.describe_data_root(data_root),
+            )
+            .advise("use another node. A restore chooses one once this node is switched off"),
+            (Some(defect), _) => defect.in_data_root(data_root),
+            (None, Some(Defect::ReadOnly)) => data("on a file system that is read-only")
+                .advise("make it writable, or mount another disk there"),
+            (None, Some(_)) => {
+                data("in memory, and lost in a reboot").advise("mount a writable partition there")
             }
-            Some(defect) => return refuse(defect.in_data_root(data_root)),
-            None => {}
-        }
-        if self.defect(name) != Some(Defect::InMemory) {
-            return Ok(());
-        }
-        let cause = format!("{} would be in memory, and lost in a reboot", name.describe());
-        refuse(Problem::new(cause).about(name).advise("mount a writable partition there"))
+            (None, None) => return Ok(()),
+        };
+        Err(DataError::Volume(problem))
     }
 }

@@ -86,7 +86,10 @@ impl DataStore {
         let free_space = (measure && !name.is_bind())
             .then(|| find_free_space(&self.volumes.data_dir(name)))
             .flatten();
-        let missing = DataStatus { standby_space, free_space, ..<_>::default() };
+        let obstacle = measure.then(|| self.volumes.check_can_receive(name).err()).flatten();
+        let obstacle = obstacle.map(|error| error.problem().to_string()).unwrap_or_default();
+        let missing =
+            DataStatus { standby_space, free_space, obstacle: obstacle.clone(), ..<_>::default() };
         let path = match (name.bind_path(), self.volumes.get(name)) {
             (Some(path), _) => path.to_owned(),
             (None, None) => return Ok(missing),
@@ -115,6 +118,7 @@ impl DataStore {
                 baseline,
                 standby_space,
                 free_space,
+                obstacle,
                 replaced_edits,
                 ..status
             })

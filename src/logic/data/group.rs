@@ -14,7 +14,7 @@ use skep_model::local_data::parse_volume_name;
 use skep_model::node::Availability;
 use skep_model::problem::Problem;
 use skep_model::service::{Mode, Service, ServiceSpec};
-use skep_model::task::Task;
+use skep_model::task::{Task, TaskState};
 use skep_model::volume::Claim;
 use skep_model::volume_move::GROUP_MAX;
 
@@ -175,12 +175,15 @@ impl<'a> Group<'a> {
     }
 
     /// Checks that no member is between two specs. A switch of nodes would replace a working task
-    /// with one whose spec is untested, or is known to fail.
+    /// with one whose spec is untested, or is known to fail. An update whose new task cannot get the
+    /// present node, as on a read-only one, does not count, because only the switch lets it continue.
     pub(crate) fn check_updates(&self, catalog: &Catalog<'_>) -> Result<(), Problem> {
         for service in self.services().filter(|it| it.runs().is_none()) {
-            let (name, mut tasks) =
-                (&service.spec.name, catalog.store.tasks_of_service(service.id));
-            if tasks.any(|task| task.is_active() && task.is_outdated(service)) {
+            let name = &service.spec.name;
+            let tasks = || catalog.store.tasks_of_service(service.id).filter(|it| it.is_active());
+            let lacks_node = tasks()
+                .any(|task| task.status.state == TaskState::Pending && !task.is_outdated(service));
+            if !lacks_node && tasks().any(|task| task.is_outdated(service)) {
                 return Err(Problem::new(format!("the update of service {name} is not complete"))
                     .about(name)
                     .mention("wait for it, or run", format!("skep service rollback {name}")));

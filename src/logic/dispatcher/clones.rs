@@ -91,7 +91,7 @@ pub(super) fn problem(node: &Node, original: &str, clone: IpAddr) -> Problem {
     };
     let cause = format!(
         "two machines are node {id} ({name}), {places}: the disk of one is a copy of the other's, \
-         and both run its tasks"
+         and both may run its tasks"
     );
     Problem::new(cause)
         .separated_by(". ")

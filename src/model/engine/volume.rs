@@ -106,6 +106,8 @@ engine! {
             standby_space: u64,
             /// The file system that has the data, or would get it. Sent for `size=true`.
             free_space: Option<FreeSpace>,
+            /// Why that file system or the data root must not get the data. Sent for `size=true`.
+            obstacle: String,
             /// The type of that file system, such as `ext4`.
             file_system: String,
             /// All volumes and bind sources of which the node has a detached standby copy.

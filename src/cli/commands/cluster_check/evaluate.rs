@@ -222,7 +222,8 @@ fn upgrade() -> Problem {
 }
 
 fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
-    let live = || nodes.iter().filter(|node| !is_unreachable(node));
+    // A node that has just joined has not reported its version yet.
+    let live = || nodes.iter().filter(|it| !is_unreachable(it) && !it.member.version.is_empty());
     let Some(newest) = live().map(|it| &it.member.version).max_by(|a, b| natural_cmp(a, b)) else {
         return;
     };

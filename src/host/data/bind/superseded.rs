@@ -16,6 +16,7 @@ use skep_model::problem::{Problem, argument};
 
 use super::publish::set_aside;
 use super::{Obstacle, local_inode, locate};
+use crate::data::defect::Defect;
 use crate::data::error::DataError;
 use crate::data::tasks::{Mounts, Tasks};
 use crate::data::volume::Volumes;
@@ -44,6 +45,10 @@ impl Volumes {
 
     /// The warning about a superseded copy that `error` has left in place, if it needs one.
     fn explain_outdated(&self, name: &DataName, error: &DataError) -> Option<Problem> {
+        // The node's own warning covers all copies on a failed card.
+        if Defect::of_data_root(&self.mounter.data_root) == Some(Defect::ReadOnly) {
+            return None;
+        }
         let arg = name.argument();
         let reason = error.problem();
         let warning = Problem::new(format!(
@@ -54,6 +59,9 @@ impl Volumes {
         .about_all(&reason.names)
         .separated_by(". ");
         let warning = match locate(name) {
+            Ok(_) if self.defect(name) == Some(Defect::ReadOnly) => warning
+                .mention("Its disk is read-only: replace it, or detach it with", "umount DISK")
+                .advise(" on this node"),
             Ok((path, Some(status))) if status.is_dir() => {
                 if self.is_project_folder(&path) || path.join(MARKER).exists() {
                     return None;

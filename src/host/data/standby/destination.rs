@@ -94,7 +94,6 @@ impl Standbys {
     pub(super) fn check_destinations(&self, request: &NodeRequest) -> Result<(), PassError> {
         let replica = Replica::open(self.replica_dir(&request.name))?;
         super::check_writable(&replica.directory)?;
-        request.data.iter().try_for_each(|name| self.volumes.check_can_receive(name))?;
         let own_mount = Disk::find(&replica.directory)?.mount;
         let mut disks = Vec::new();
         for name in request.data.iter().filter(|it| it.is_bind()) {
@@ -112,6 +111,7 @@ impl Standbys {
                 disks.push((name, disk));
             }
         }
+        request.data.iter().try_for_each(|name| self.volumes.check_can_receive(name))?;
         let mut totals = BTreeMap::<u64, Room>::new();
         for (name, disk) in &disks {
             let is_native = NATIVE_TYPES.iter().any(|it| disk.mount.file_system == Path::new(it));

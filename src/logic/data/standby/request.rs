@@ -73,7 +73,10 @@ pub fn add_command(
     let obstacle = |candidate: &Standby| {
         let (host, measure) =
             (catalog.node_name(candidate.node), |it: &DataName| measure(candidate.node, it));
-        shortage(candidate).or_else(|| check_destinations(&binds, &host, &measure).err())
+        let defect = || check_obstacle(&name, &host, &measure(&name)?).err();
+        shortage(candidate)
+            .or_else(|| existing.is_none().then(defect).flatten())
+            .or_else(|| check_destinations(&binds, &host, &measure).err())
     };
     if let Some(refusal) = candidates.first().and_then(obstacle) {
         node = Some(candidates[1..].iter().find(|it| obstacle(it).is_none()).ok_or(refusal)?.node);
@@ -111,6 +114,14 @@ fn requested_settings(request: &StandbyRequest, existing: Option<&Standby>) -> S
     settings
 }
 
+/// Fails if `host` has reported that the data would be on a read-only or volatile file system.
+fn check_obstacle(name: &DataName, host: &str, status: &DataStatus) -> Result<(), Problem> {
+    if status.obstacle.is_empty() {
+        return Ok(());
+    }
+    Err(Problem::new(format!("on {host}, {}", status.obstacle)).about(name))
+}
+
 /// Fails if a promotion could not put these bind sources, with their status on the holder, on the
 /// disks of `host`. This saves a useless first copy. That node checks the copy itself later.
 fn check_destinations(
@@ -122,6 +133,7 @@ fn check_destinations(
     let mut totals = BTreeMap::<u64, u64>::new();
     for (name, source) in binds {
         let Some(target) = measure(name) else { continue };
+        check_obstacle(name, host, &target)?;
         if is_windows(&target) && !is_windows(source) && !source.file_system.is_empty() {
             return Err(Problem::new(format!(
                 "the file system for {} on {host} ({}) does not keep the owners, modes and times \

@@ -26,6 +26,10 @@ fn node_on_card() -> Node {
 
 /// Imitates a write error.
 fn fail_card(node: &Node) {
+    // A busy program has pages that never reach the card.
+    for directory in ["data/volumes/app_data/_data", "disk/files"] {
+        fs::write(node.dir.join(directory).join("dirty"), [1; 100_000]).unwrap();
+    }
     for name in CARD {
         run_checked(Command::new("mount").args(["-o", "remount,abort"]).arg(node.dir.join(name)));
     }
@@ -81,7 +85,8 @@ fn data_is_rescued_from_a_read_only_node() {
     let running = containers(&site);
     let refusal = site.fails("compose backup --stop ~/backup");
     assert!(
-        refusal.contains("nothing was stopped") && refusal.contains("without --stop"),
+        refusal.contains("nothing was stopped")
+            && refusal.contains("a volume: repeat the backup without --stop"),
         "{refusal}"
     );
     site.run("compose backup ~/backup");
@@ -90,9 +95,14 @@ fn data_is_rescued_from_a_read_only_node() {
     assert_eq!(containers(&site), running);
     site.assert_all_serve(PI2, "second");
 
+    // This update cannot finish on the node.
+    site.run("service update -d --force app_named");
+    site.node().wait("the new task is pending", || site.node().tasks("app_named", "pending").pop());
     site.run("volume move app_data pi1");
     site.run("compose move pi1");
     site.assert_all_serve(PI1, "second");
+    assert_eq!(site.read("named", "/data/dirty").len(), 100_000);
+    assert!(!site.node_problems().contains("OUTDATED-COPY"));
     site.write_all(PI1, "third");
     site.run("compose down");
 }
@@ -135,10 +145,22 @@ fn a_read_only_sole_manager_refuses_a_move_and_exports_its_data() {
     site.fails("compose move pi2");
     assert_eq!(containers(&site), running);
     site.assert_all_serve(PI1, "first");
+    assert!(site.node().skep(&["info"]).err.contains("skep takeover FILE"));
     let folder = site.node().dir.join("rescued");
     site.run(&format!("compose backup {}", folder.display()));
     let saved = run_checked(Command::new("grep").args(["-rhao", "[a-z]*-first"]).arg(folder));
     let saved = String::from_utf8(saved.stdout).unwrap();
     assert!(KINDS.iter().all(|kind| saved.contains(&kind.content("first"))), "{saved}");
     assert!(site.node_problems().contains("is read-only"));
+}
+
+#[test]
+fn the_read_only_follower_of_two_managers_is_demoted_and_rescued() {
+    let site = site(2);
+    site.promote_second();
+    fail_card(&site.cluster.nodes[PI2]);
+    let warning = site.cluster.nodes[PI2].skep(&["info"]).err;
+    site.run(&site.remedy(&warning, "node demote", "pi2"));
+    site.run("compose move pi1");
+    site.assert_all_serve(PI1, "second");
 }

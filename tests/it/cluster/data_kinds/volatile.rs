@@ -41,14 +41,20 @@ fn no_data_moves_into_memory() {
     let disk = site.path(PI2, "~/");
     cover(&mut site.cluster.nodes[PI2], &disk);
     site.cluster.wait_state(PI1, PI2, "ready");
-    site.compose_file(&["db: image: plain, volumes: [./data:/data]"]);
+    site.compose_file(&[
+        "a: image: plain, volumes: [logs:/logs]",
+        "db: image: plain, volumes: [./data:/data]",
+    ]);
     site.run("compose up -d");
-    let running = site.run("service ps -q app_db").out;
-    for command in ["compose move pi2", "compose standby add --node pi2"] {
+    let running = site.run("service ps -q app_a app_db").out;
+    for command in
+        ["compose move pi2", "volume move ./data pi2", "volume standby add --node pi2 ./data"]
+    {
         let refusal = site.fails(command);
         assert!(refusal.contains("would be in memory"), "{command}: {refusal}");
     }
-    assert_eq!(site.run("service ps -q app_db").out, running);
+    assert_eq!(site.run("service ps -q app_a app_db").out, running);
+    assert_eq!(site.run("volume standby ls -q").out, "");
 }
 
 #[test]
