@@ -38,7 +38,7 @@ pub(crate) enum CliError {
     #[error("invalid host ssh://[USER@]HOST[:PORT][/SOCKET]: {0}")]
     BadSshHost(&'static str),
     /// The connection broke while a request was under way.
-    #[error("error during connect: {request}: {source}")]
+    #[error("error during connect: {request}: {}", describe_io(source))]
     Connection {
         /// Method and path.
         request: String,
@@ -237,6 +237,14 @@ pub(crate) fn report(result: Result<(), CliError>) {
 /// Accepts that the object of a request is already gone.
 pub(crate) fn ignore_not_found<T>(result: Result<T, CliError>) -> Result<(), CliError> {
     result.map(drop).or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+}
+
+/// A socket reports its timeout as `EAGAIN`, whose text would mislead.
+fn describe_io(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => "the daemon did not respond in time".to_owned(),
+        _ => error.to_string(),
+    }
 }
 
 #[cfg(test)]

@@ -34,6 +34,9 @@ const DETACHED_TIMEOUT_SECS: u64 = 1;
 /// How long other commands wait for warnings.
 const TIMEOUT_SECS: u64 = 2;
 
+/// How long a command waits for the warnings of a node whose disk may be failing.
+pub(super) const DISK_TIMEOUT_SECS: u64 = 20;
+
 /// How long `init`, `join` and `restore` wait for warnings. A manager first waits for a leader.
 const SETUP_TIMEOUT_SECS: u64 = 15;
 
@@ -119,6 +122,18 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
     findings.iter().try_for_each(|it| ctx.print_error(&it.as_warning()))
 }
 
+/// The warning of a node whose data root keeps tasks from starting.
+pub(super) fn data_root_warning(
+    node: &Client,
+    timeout_secs: u64,
+) -> Result<Option<Warning>, CliError> {
+    match fetch(node, timeout_secs) {
+        // An older release has no warnings.
+        Err(error) if error.is_not_found() => Ok(None),
+        response => Ok(response?.warnings.into_iter().find(|it| it.kind == KIND_DATA_ROOT)),
+    }
+}
+
 /// Fails if one of these nodes could not start a task again. A command calls it before it stops
 /// services there. `remedy` is the way to do without the stop.
 pub(super) fn check_can_restart<'a>(
@@ -127,15 +142,24 @@ pub(super) fn check_can_restart<'a>(
     remedy: Problem,
 ) -> Result<(), CliError> {
     for id in BTreeSet::from_iter(nodes) {
-        let response = fetch(&client.on_node(id), TIMEOUT_SECS).unwrap_or_default();
-        let Some(warning) = response.warnings.iter().find(|it| it.kind == KIND_DATA_ROOT) else {
-            continue;
+        let node = match client.get::<Node>(&format!("/nodes/{id}")) {
+            Err(error) if error.is_not_found() => continue,
+            node => node?,
         };
-        let node: Node = client.get(&format!("/nodes/{id}"))?;
+        if node.status.state != NodeState::Ready {
+            continue;
+        }
+        let host = &node.description.hostname;
+        let warning =
+            data_root_warning(&client.on_node(id), DISK_TIMEOUT_SECS).map_err(|error| {
+                plain(error.problem().prefixed(format!(
+                    "nothing was stopped, because node {host} does not respond: "
+                )))
+            })?;
+        let Some(warning) = warning else { continue };
         let mut problem = remedy.separated_by(": ");
         problem.cause = sanitize(&format!(
-            "nothing was stopped, because on node {}, {}",
-            node.description.hostname,
+            "nothing was stopped, because on node {host}, {}",
             warning.details.of(&warning.text).cause
         ));
         return Err(plain(problem));

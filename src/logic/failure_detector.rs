@@ -269,7 +269,7 @@ impl FailureDetector {
         (now.since(last) > PROBE_AFTER && !has_link).then_some(last)
     }
 
-    /// The nodes whose silence means something: those that are neither Down nor between two slow pings.
+    /// The nodes from which a ping is due: those that are neither Down nor between two slow pings.
     fn expected(&self, now: Time) -> impl Iterator<Item = &TrackedNode> {
         self.not_down().filter(move |it| {
             it.liveness.extension == Span::ZERO || it.liveness.silent_from() <= now

@@ -33,12 +33,10 @@ impl FileSystem {
     /// When the kernel's mount table cannot be read.
     pub fn of(path: &Path) -> io::Result<Self> {
         let path = resolve(path);
-        let mut found = Self::from_table(&path, &std::fs::read(MOUNTINFO)?);
-        found.is_read_only |= is_shut_down(&path);
-        Ok(found)
+        Ok(Self::from_table(&path, &std::fs::read(MOUNTINFO)?, is_shut_down))
     }
 
-    fn from_table(path: &Path, mountinfo: &[u8]) -> Self {
+    fn from_table(path: &Path, mountinfo: &[u8], is_shut_down: fn(&Path) -> bool) -> Self {
         let mounts =
             Vec::from_iter(mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse));
         let Some(mount) = find(path, &mounts) else { return Self::default() };
@@ -52,7 +50,8 @@ impl FileSystem {
         };
         Self {
             mount_point: mount.point.clone(),
-            is_read_only: mount.options.iter().any(|it| READ_ONLY_OPTIONS.contains(&it.as_str())),
+            is_read_only: mount.options.iter().any(|it| READ_ONLY_OPTIONS.contains(&it.as_str()))
+                || (matches!(&*mount.kind, "ext4" | "xfs") && is_shut_down(path)),
             is_overlay,
             is_in_memory,
         }
@@ -125,10 +124,13 @@ mod tests {
             7 2 0:3 / /kept rw - overlay kept rw,upperdir=/my\\040data/upper\n\
             8 2 0:4 / /hidden rw - overlay hidden rw,upperdir=/initramfs/upper\n\
             9 2 9:0 / /var/log rw - ext4 /dev/zram1 rw\n";
+        let is_shut_down = |path: &Path| path.ends_with("io-error");
         for (path, point, [is_read_only, is_overlay, is_in_memory]) in [
             ("/home/pi", "/", [false, true, true]),
             ("/media/root-rw/x", "/media/root-rw", [false, false, true]),
             ("/my data/skep", "/my data", [false, false, false]),
+            ("/my data/io-error", "/my data", [true, false, false]),
+            ("/kept/io-error", "/kept", [false, true, false]),
             ("/failed", "/failed", [true, false, false]),
             ("/aborted/x", "/aborted", [true, false, false]),
             ("/view", "/view", [true, false, false]),
@@ -138,7 +140,11 @@ mod tests {
         ] {
             let mount_point = point.into();
             let expected = FileSystem { mount_point, is_read_only, is_overlay, is_in_memory };
-            assert_eq!(FileSystem::from_table(Path::new(path), table), expected, "{path}");
+            assert_eq!(
+                FileSystem::from_table(Path::new(path), table, is_shut_down),
+                expected,
+                "{path}"
+            );
         }
     }
 }

@@ -28,6 +28,7 @@ use crate::context::Context;
 use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
 use crate::message::{own_names, with_own_names};
+use crate::node_warnings::{DISK_TIMEOUT_SECS, data_root_warning};
 use crate::output::architecture;
 use crate::output::format::{Listing, Row, row};
 use crate::output::progress_bar::ProgressBar;
@@ -421,6 +422,13 @@ fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
         _ => format!(". The old copy stays on {from}: {}", with_own_names(&error)),
     };
     ctx.print_error(&format!("Moved {volumes} to {to}{note}"))?;
+    let source = resolve_node(&ctx.client, from).map(|id| ctx.client.on_node(&id));
+    if let Ok(Some(_)) = source.and_then(|node| data_root_warning(&node, DISK_TIMEOUT_SECS)) {
+        ctx.warn(&Problem::new(format!(
+            "{from} could not record this move. Switch it off and erase its disk: after a reboot \
+             without a manager, it would start the services on the old copy"
+        )))?;
+    }
     binds::report_replaced_edits(&ended.volumes, to, to, ctx)
 }
 

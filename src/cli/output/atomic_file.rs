@@ -10,8 +10,9 @@ use rustix::fs::{AtFlags, CWD, linkat};
 use skep_archive::mounts::missing_mount;
 use skep_model::problem::Problem;
 use skep_model::problem::argument;
+use skep_os::file_system::FileSystem;
 
-use crate::error::{CliError, plain};
+use crate::error::{CliError, error_line, plain};
 
 /// A file with mode 0600. Dropping it without [`AtomicFile::commit`] discards it.
 #[derive(Debug)]
@@ -94,18 +95,28 @@ impl Drop for AtomicFile {
 }
 
 /// Refuses a path below an entry of fstab that is not mounted. The file would go to the wrong disk,
-/// and the next mount would hide it.
+/// and the next mount would hide it. Warns of a path on an overlay in memory.
 pub(crate) fn require_mounted(path: &Path) -> Result<(), CliError> {
     let missing = std::path::absolute(path).and_then(|path| missing_mount(&path));
     let missing =
         missing.map_err(|source| CliError::File { path: path.display().to_string(), source })?;
-    let Some(point) = missing else { return Ok(()) };
+    let Some(point) = missing else { return warn_if_in_memory(path) };
     let (path, point) = (path.display(), point.to_string_lossy());
     let cause = format!("cannot write {path}, because {point} is in /etc/fstab but not mounted");
     let problem = Problem::new(cause)
         .mention("connect its disk and run", format!("mount {}", argument(&point)))
         .advise(", or name another place");
     Err(plain(problem))
+}
+
+fn warn_if_in_memory(path: &Path) -> Result<(), CliError> {
+    let file_system = std::path::absolute(path).and_then(|path| FileSystem::of(&path));
+    if !file_system.is_ok_and(|it| it.is_overlay && it.is_in_memory) {
+        return Ok(());
+    }
+    error_line(&format!(
+        "WARNING: {path:?} is in memory, and is lost in a reboot: copy it to a disk"
+    ))
 }
 
 fn directory(path: &Path) -> &Path {

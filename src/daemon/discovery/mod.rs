@@ -198,7 +198,7 @@ impl Discovery {
         self.publish(LEADER_ENTRY, term);
     }
 
-    /// Updates which workers are metered. `session` is this node's with the leader.
+    /// Updates which workers are metered. `session` is this node's session with the leader.
     pub(crate) fn set_metered(&mut self, records: &MeshRecords, session: Option<&Outbox>) {
         if self.metering.update(records)
             && let Some(gossip) = &self.gossip

@@ -39,7 +39,7 @@ impl EventLoop {
             RpcEvent::Reachable { peer } => return Some(Input::Manager(Reachable { peer })),
             RpcEvent::NodeReturned(node) => return Some(Input::Manager(NodeReturned(node))),
             RpcEvent::Node(..) if !self.node.is_leader() => {}
-            RpcEvent::Node(id, NodeEvent::Load(text)) => {
+            RpcEvent::Node(id, NodeEvent::Load(text)) if self.sessions.is_current(id) => {
                 self.discovery.set_load(id.node, text.parse().ok()?);
                 self.refresh_loads();
             }

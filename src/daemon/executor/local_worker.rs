@@ -9,7 +9,7 @@ use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_host::net::address;
 use skep_logic::worker::Worker;
-use skep_logic::worker::io::{Config, Input, Outcome, Output, RecoveredContainer};
+use skep_logic::worker::io::{Config, Input, Outcome, Output, RecoveredContainer, RecoveredTask};
 use skep_logic::worker::queue::{self, WorkerQueue};
 use skep_model::node::NodeDescription;
 use skep_model::protocol::control::Identity;
@@ -71,9 +71,7 @@ impl LocalWorker {
             Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
             Err(err) => log_chain!(warn, err, "cannot remove leftovers"),
         }
-        let running =
-            tasks.iter().filter(|it| matches!(it.container, RecoveredContainer::Running { .. }));
-        let running = Vec::from_iter(running.map(|it| it.task.id));
+        let running = adopt_running(host, &tasks);
         let mesh_cache = host.mesh_cache();
         let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());
         let persisted = || {
@@ -241,4 +239,16 @@ impl Executor {
         self.virtual_ips.update(worker.mesh_records());
         self.mesh_cache.write(worker.mesh_records());
     }
+}
+
+/// Returns the tasks whose containers run, and makes sure that their devices are recorded.
+fn adopt_running(host: &Host, tasks: &[RecoveredTask]) -> Vec<TaskId> {
+    let running =
+        tasks.iter().filter(|it| matches!(it.container, RecoveredContainer::Running { .. }));
+    let adopt = |RecoveredTask { task, .. }: &RecoveredTask| {
+        let recorded = host.runtime.adopt_devices(task.id, &task.spec.container.devices);
+        log_err_chain!(warn, recorded, "cannot record the devices of task {}", task.id);
+        task.id
+    };
+    running.map(adopt).collect()
 }

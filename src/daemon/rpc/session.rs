@@ -324,6 +324,9 @@ async fn connect_to_leader(
             Err(CallError::Dial(DialError::Refused { refusal: Refusal::Removed, .. })) => {
                 return Err(Refusal::Removed);
             }
+            Err(CallError::Resolve(err)) => {
+                shared.outage.record_failure(&manager.address, error_chain::format(&err));
+            }
             Err(err) => log_chain!(debug, err, "node {}", manager.node),
         }
     }

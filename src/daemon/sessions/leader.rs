@@ -40,6 +40,11 @@ impl LeaderSessions {
         decoded.map_err(|err| warn(error_chain::format(&err))).ok()
     }
 
+    /// Whether the session has been accepted, and not replaced since.
+    pub(crate) fn is_current(&self, id: SessionId) -> bool {
+        self.outboxes.get(&id.node).is_some_and(|(current, _)| *current == id)
+    }
+
     /// `epoch` is the leader's.
     pub(crate) fn perform(&mut self, output: Output, epoch: u64, rpc: &Rpc) -> Option<Input> {
         match output {

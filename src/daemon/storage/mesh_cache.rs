@@ -28,10 +28,10 @@ struct Cached {
     /// hostnames of tasks. Other clusters keep a file that an older release can read.
     #[serde(with = "Since::<6>")]
     has_advisory_fields: bool,
-    /// The same for the flags of fallback tasks.
+    /// Whether the records have the flags of fallback tasks.
     #[serde(with = "Since::<8>")]
     has_fallbacks: bool,
-    /// The same for the ping intervals of metered workers.
+    /// Whether the records have the ping intervals of metered workers.
     #[serde(with = "Since::<13>")]
     has_metered_workers: bool,
 }

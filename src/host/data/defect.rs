@@ -1,6 +1,6 @@
 //! File systems that cannot keep the data root or a service's data, and their remedies.
 //!
-//! A tmpfs that the user has mounted for the purpose is no defect.
+//! A tmpfs that the user has mounted for the purpose is not a defect.
 
 use std::path::Path;
 
@@ -14,6 +14,9 @@ use super::volume::Volumes;
 
 /// A tmpfs at one of these mount points is part of a volatile system, and no scratch space.
 const SYSTEM_MOUNT_POINTS: [&str; 3] = ["/", "/var", "/var/lib"];
+
+/// On a read-only root, a tmpfs anywhere else stands in for a directory of that root.
+const SCRATCH_MOUNT_POINTS: [&str; 4] = ["/dev/shm", "/run", "/tmp", "/var/tmp"];
 
 /// Why a file system is unfit for data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,11 +45,17 @@ impl Defect {
     /// The defect of the directory of a volume, of a bind source or of the program.
     pub(crate) fn of_data(path: &Path) -> Option<Self> {
         let found = inspect(path)?;
-        let is_system = SYSTEM_MOUNT_POINTS.iter().any(|it| found.mount_point == Path::new(it));
+        let is_one_of =
+            |points: &[&str]| points.iter().any(|it| found.mount_point == Path::new(it));
+        let has_read_only_root = || inspect(Path::new("/")).is_some_and(|root| root.is_read_only);
+        let is_system = || {
+            is_one_of(&SYSTEM_MOUNT_POINTS)
+                || (!is_one_of(&SCRATCH_MOUNT_POINTS) && has_read_only_root())
+        };
         if found.is_read_only {
             Some(Self::ReadOnly)
         } else {
-            (found.is_in_memory && (found.is_overlay || is_system)).then_some(Self::InMemory)
+            (found.is_in_memory && (found.is_overlay || is_system())).then_some(Self::InMemory)
         }
     }
 

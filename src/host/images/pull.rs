@@ -158,7 +158,8 @@ impl ImageStore {
         // The registry most likely lacks a loaded image, so do not wait long for it.
         let quick = request.copies.is_some_and(|it| it.loaded).then(|| self.lookup_config(false));
         let config = quick.as_ref().unwrap_or(config);
-        let registry = Session::new(&self.inner, config, reference, request.credentials).cancelled_by(request.cancelled);
+        let registry = Session::new(&self.inner, config, reference, request.credentials)
+            .cancelled_by(request.cancelled);
         let root = match request.copies {
             Some(copies) => Root::Digest(reference.digest().unwrap_or(copies.digest)),
             None => Root::Document(registry.manifest(reference)?.bytes),

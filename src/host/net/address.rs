@@ -200,7 +200,7 @@ pub fn check_free(listen: &str) -> Result<(), String> {
     }
 }
 
-/// Why `interface[:port]` has no address yet. `None` if it has one, or if `text` cannot be such.
+/// Why `interface[:port]` has no address yet. `None` if it has one, or names no interface.
 #[must_use]
 pub fn missing_interface(text: &str) -> Option<String> {
     let name = match text.rsplit_once(':') {
@@ -212,7 +212,8 @@ pub fn missing_interface(text: &str) -> Option<String> {
     } else if named_interface(text).is_some() {
         Some(format!("interface {name} has no address yet"))
     } else {
-        let cause = || format!("{name} is no IP address, and this host has no such interface yet");
+        let cause =
+            || format!("{name} is not an IP address, and this host has no such interface yet");
         may_be_interface(name).then(cause)
     }
 }

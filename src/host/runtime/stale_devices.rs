@@ -56,7 +56,7 @@ impl DeviceSource {
     pub fn is_lost(&mut self) -> bool {
         let current = identify(&self.path);
         let added = BTreeSet::from_iter(current.difference(&self.given).cloned());
-        if self.given.is_subset(&current) {
+        if !self.given.is_empty() && self.given.is_subset(&current) {
             self.unrelated = added;
             return false;
         }
@@ -70,13 +70,20 @@ fn identify(source: &str) -> BTreeSet<HostDevice> {
 
 /// Records the devices that the paths name. Call it before the bundle is written.
 pub(super) fn record(paths: &TaskPaths, requested: &[Device]) -> Result<(), RuntimeError> {
-    let mut sources = Vec::new();
-    for path in requested.iter().map(|device| device.path_on_host.clone()) {
-        if devices::is_device_missing(&path) {
-            return Err(RuntimeError::NoDevice { path });
-        }
-        sources.push(DeviceSource { given: identify(&path), path, unrelated: BTreeSet::new() });
+    let mut all = requested.iter().map(|device| &device.path_on_host);
+    match all.find(|path| devices::is_device_missing(path)) {
+        Some(path) => Err(RuntimeError::NoDevice { path: path.clone() }),
+        None => write_sources(paths, requested),
     }
+}
+
+fn write_sources(paths: &TaskPaths, requested: &[Device]) -> Result<(), RuntimeError> {
+    let source = |Device { path_on_host: path, .. }: &Device| DeviceSource {
+        given: identify(path),
+        path: path.clone(),
+        unrelated: BTreeSet::new(),
+    };
+    let sources = Vec::from_iter(requested.iter().map(source));
     if sources.is_empty() {
         return Ok(());
     }
@@ -93,6 +100,12 @@ impl Runtime {
             return Ok(Vec::new());
         };
         serde_json::from_slice(&bytes).map_err(std::io::Error::from).context("read", &path)
+    }
+
+    /// Records the present devices of a running task that an older release has started.
+    pub fn adopt_devices(&self, task: TaskId, requested: &[Device]) -> Result<(), RuntimeError> {
+        let paths = self.paths(task);
+        if paths.device_sources().exists() { Ok(()) } else { write_sources(&paths, requested) }
     }
 
     /// Deletes the container if it has not started and its paths name other devices now. Returns

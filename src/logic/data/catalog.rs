@@ -31,6 +31,8 @@ pub struct Catalog<'a> {
     pub(crate) store: &'a Store,
     /// Without it, all nodes count as ready.
     nodes: Option<&'a NodeTable>,
+    /// False for a view, which does not have the loads of the nodes.
+    knows_loads: bool,
     /// Node descriptions that the store cannot hold in full during the rollback window.
     pub(crate) deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     /// The records that replace those of the store.
@@ -44,7 +46,16 @@ pub struct Catalog<'a> {
 impl<'a> Catalog<'a> {
     pub(crate) fn new(store: &'a Store, nodes: Option<&'a NodeTable>) -> Self {
         let (moves, standbys, projects) = Default::default();
-        Self { store, nodes, deferred: None, changed: BTreeMap::new(), moves, standbys, projects }
+        Self {
+            store,
+            nodes,
+            knows_loads: true,
+            deferred: None,
+            changed: BTreeMap::new(),
+            moves,
+            standbys,
+            projects,
+        }
     }
 
     /// Applies the rules to a view, outside the manager.
@@ -58,12 +69,18 @@ impl<'a> Catalog<'a> {
         );
         let states = view.nodes.iter().map(|(node, state)| (node.id, *state)).collect();
         query(&Catalog {
+            knows_loads: false,
             changed: view.volumes.clone(),
             moves: view.volume_moves.clone().into(),
             standbys: view.standbys.clone().into(),
             projects: decode_projects(&mut view.projects.iter()).into(),
             ..Catalog::new(&store, Some(&NodeTable::new(&store, &states)))
         })
+    }
+
+    /// Whether the node's data root may be full or unusable. Only the leader can rule that out.
+    pub(crate) fn may_lack_disk(&self, node: NodeId) -> bool {
+        !self.knows_loads || self.nodes.is_some_and(|nodes| nodes.is_disk_full(node))
     }
 
     /// The record of a volume or bind source. It is empty if no service has claimed that.

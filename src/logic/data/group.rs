@@ -175,15 +175,16 @@ impl<'a> Group<'a> {
     }
 
     /// Checks that no member is between two specs. A switch of nodes would replace a working task
-    /// with one whose spec is untested, or is known to fail. An update whose new task cannot get the
-    /// present node, as on a read-only one, does not count, because only the switch lets it continue.
+    /// with one whose spec is untested, or is known to fail. An update that waits because its node
+    /// cannot write does not count, since only the switch lets it continue.
     pub(crate) fn check_updates(&self, catalog: &Catalog<'_>) -> Result<(), Problem> {
         for service in self.services().filter(|it| it.runs().is_none()) {
             let name = &service.spec.name;
             let tasks = || catalog.store.tasks_of_service(service.id).filter(|it| it.is_active());
-            let lacks_node = tasks()
+            let is_waiting = tasks()
                 .any(|task| task.status.state == TaskState::Pending && !task.is_outdated(service));
-            if !lacks_node && tasks().any(|task| task.is_outdated(service)) {
+            let is_stuck = |node| is_waiting && catalog.may_lack_disk(node);
+            if tasks().any(|task| task.is_outdated(service) && !task.node.is_some_and(is_stuck)) {
                 return Err(Problem::new(format!("the update of service {name} is not complete"))
                     .about(name)
                     .mention("wait for it, or run", format!("skep service rollback {name}")));

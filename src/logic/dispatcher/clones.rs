@@ -95,7 +95,10 @@ pub(super) fn problem(node: &Node, original: &str, clone: IpAddr) -> Problem {
     );
     Problem::new(cause)
         .separated_by(". ")
-        .mention("On the copy, run", "skep leave --force")
+        .mention(
+            "The leader refuses one, which may be the original. On the copy, run",
+            "skep leave --force",
+        )
         .advise(", and join again")
 }
 

@@ -56,8 +56,8 @@ pub(super) struct Control {
     connections: Slab<Connection>,
     /// Connections to the replaced proxies that are still draining.
     predecessors: Vec<Channel>,
-    /// Those of them that were told to shut down. This proxy outlasts them, so that the daemon can
-    /// still stop them through it.
+    /// Connections to the replaced proxies that are shutting down. This proxy exits after them, so
+    /// that the daemon can still stop them through it.
     awaited: Vec<Channel>,
     /// The connection to the previous proxy, until the takeover is confirmed.
     previous: Option<Channel>,

@@ -154,7 +154,7 @@ impl Control {
         delta.overlay_set.retain(|route| !matches!(route, OverlayRoute::FloatingIp(_)));
         for route in &mut delta.overlay_set {
             if let OverlayRoute::Relay(relay) = route {
-                // The same holds for this field.
+                // An older release cannot decode this field either.
                 relay.metered = Default::default();
             }
         }

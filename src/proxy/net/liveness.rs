@@ -48,12 +48,12 @@ pub(crate) fn probe(fd: BorrowedFd<'_>) {
 
 /// Checks a connection that crosses NAT, where a router may drop its mapping without notifying
 /// either end. `reachable_us` is how long the node at the other end has responded on other
-/// connections, and an outage may have begun up to `doubt_us` ago without ending that. Call this
-/// every few seconds, because it also probes a silent connection.
+/// connections. Those notice an outage only after `detection_delay_us`, so that much silence does
+/// not count. Call this every few seconds, because it also probes a silent connection.
 ///
 /// `TCP_USER_TIMEOUT` cannot distinguish an outage from a lost mapping, and would also close a
 /// connection whose reader has merely paused.
-pub(crate) fn is_dead(fd: BorrowedFd<'_>, reachable_us: u64, doubt_us: u64) -> bool {
+pub(crate) fn is_dead(fd: BorrowedFd<'_>, reachable_us: u64, detection_delay_us: u64) -> bool {
     // SAFETY: `tcp_info` has only integer fields, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut length = libc::socklen_t::try_from(size_of_val(&info)).unwrap_or(0);
@@ -69,7 +69,8 @@ pub(crate) fn is_dead(fd: BorrowedFd<'_>, reachable_us: u64, doubt_us: u64) -> b
     if reachable_us > 0 {
         probe(fd);
     }
-    let silent_s = silent_s.saturating_sub(u32::try_from(doubt_us / 1_000_000).unwrap_or(0));
+    let silent_s =
+        silent_s.saturating_sub(u32::try_from(detection_delay_us / 1_000_000).unwrap_or(0));
     (info.tcpi_retransmits > 0 || info.tcpi_probes > 0) && has_timed_out(silent_s, reachable_us)
 }
 

@@ -95,11 +95,11 @@ pub(super) fn write_back(file: &File, wait: bool) -> io::Result<()> {
 }
 
 /// Cleans the dirty pages of a source file, so that a later write through a mapping changes its
-/// status. Succeeds on a disk that has failed, which saves no write any more but must stay readable.
-pub(super) fn clean_source(file: &File) -> io::Result<()> {
+/// status. Returns false if the disk has failed. The file may still be readable then.
+pub(super) fn clean_source(file: &File) -> io::Result<bool> {
     match write_back(file, true) {
-        Err(error) if matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)) => Ok(()),
-        result => result,
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EROFS | libc::EIO)) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::task::Task;
+use skep_model::problem::Problem;
 
 use super::{failed_to, stop};
 use crate::client::{Client, services};
@@ -12,6 +13,7 @@ use crate::deploy::cluster;
 use crate::deploy::plan::addresses::{AddressPlan, Reattachment};
 use crate::deploy::plan::services::ServicePlan;
 use crate::error::{CliError, ignore_not_found};
+use crate::node_warnings::check_can_restart;
 
 /// How long the nodes may take to clean up stopped tasks. The deploy then continues, and the manager
 /// refuses a subnet in which a task still has an address.
@@ -22,6 +24,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Stops and detaches the services, and removes the networks.
 pub(super) fn detach(plan: &AddressPlan, ctx: &mut Context, stack: &str) -> Result<(), CliError> {
     if !plan.services.is_empty() {
+        let mut running = cluster::tasks(&ctx.client, stack)?;
+        running.retain(|task| {
+            task.verdict.has_process()
+                && plan.services.iter().any(|it| it.current.id == task.service_id)
+        });
+        let remedy = Problem::default().mention("first run", "skep compose move NODE");
+        check_can_restart(&ctx.client, running.iter().map(|it| it.node_id.as_str()), remedy)?;
         stop::stop(ctx, stack, plan.services.iter().map(|it| &it.current).collect(), None)?;
     }
     let detach = |it: &Reattachment| write(&ctx.client, &it.current.id, &it.detached);

@@ -2,6 +2,7 @@
 
 use skep_model::engine::service::Service;
 use skep_model::engine::task::TaskSpec;
+use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
 use super::stop::stop_containers;
@@ -12,6 +13,7 @@ use crate::deploy::spec::image_of;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::CliError;
 use crate::images::pull_pinned;
+use crate::node_warnings::check_can_restart;
 
 /// Stops the old containers with the user's timeout, once their nodes have the new image.
 pub(super) fn stop_old(
@@ -23,8 +25,11 @@ pub(super) fn stop_old(
 ) -> Result<(), CliError> {
     let Some(current) = &service.current else { return Ok(()) };
     let image = image_of(&service.desired.spec);
+    let running = || before.tasks_of(&current.id).filter(|it| it.verdict.has_process());
+    let remedy = Problem::default().mention("first run", "skep compose move NODE");
+    check_can_restart(&ctx.client, running().map(|it| it.node_id.as_str()), remedy)?;
     let silent = &mut ctx.redirected(Destination::Nowhere);
-    for task in before.tasks_of(&current.id).filter(|it| it.verdict.has_process()) {
+    for task in running() {
         if image != image_of(&current.spec) && image.contains('@') {
             // The new task has more ways to get the image, and reports a failure.
             pull_pinned(&ctx.client.on_node(&task.node_id), image, silent).unwrap_or_default();

@@ -135,8 +135,8 @@ impl ActionRunner {
 
     /// Executes one action and writes the task record concurrently. `Clean` and `Persist` fail if
     /// the write fails, because the task's address is reported free afterwards. On a read-only data
-    /// root they succeed, so that the data can leave it. Its records then count as those of a dead
-    /// node do.
+    /// root they succeed, so that the data can leave it. The old records then stay on the disk, so a
+    /// reboot without a manager may restart their tasks.
     pub(crate) fn perform(&self, task: TaskId, work: Work) -> ActionResult {
         if let Action::Prepare(prepare) = &work.action {
             if let Some(defect) = defects::blocking(self.data.path()) {

@@ -294,6 +294,8 @@ fn the_instance_reaches_only_peers_at_level_13() {
         text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
     }
     expect_test::expect![[r#"
+        0f01010003000000010300
+        0f01010c080000000103000000000009
     "#]]
     .assert_eq(&text);
 }

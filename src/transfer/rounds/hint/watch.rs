@@ -145,7 +145,9 @@ impl Watch {
             return Ok(dirty.map(|_| set));
         }
         let start = Instant::now();
-        stamp::clean_source(&content.file)?;
+        if !stamp::clean_source(&content.file)? {
+            return Ok(None);
+        }
         self.flush_time = start.elapsed();
         self.avoidable_time = self.flush_time.saturating_sub(hash_time);
         Ok(Some(set))

@@ -305,7 +305,8 @@ impl Scanner<'_> {
                 stamp = None;
             } else if stamp.is_some() {
                 let start = Instant::now();
-                stamp::clean_source(&content.file)?;
+                let is_clean = stamp::clean_source(&content.file)?;
+                stamp = stamp.filter(|_| is_clean);
                 self.avoidable_time += start.elapsed();
             }
             if let Some(stamp) = stamp

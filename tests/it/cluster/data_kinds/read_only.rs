@@ -91,14 +91,16 @@ fn data_is_rescued_from_a_read_only_node() {
     );
     site.run("compose backup ~/backup");
     site.run("volume export -o ~/data.tar app_data");
-    site.fails("volume import --replace -i ~/data.tar app_data");
+    assert!(site.fails("volume import --replace -i ~/data.tar app_data").contains("app_data"));
+    site.compose_file(&KINDS.map(|kind| kind.definition(kind.source) + ", environment: [A=1]"));
+    assert!(site.fails("compose up -d -t 1").contains("nothing was stopped"));
     assert_eq!(containers(&site), running);
     site.assert_all_serve(PI2, "second");
 
     // This update cannot finish on the node.
     site.run("service update -d --force app_named");
     site.node().wait("the new task is pending", || site.node().tasks("app_named", "pending").pop());
-    site.run("volume move app_data pi1");
+    assert!(site.run("volume move app_data pi1").err.contains("pi2 could not record this move"));
     site.run("compose move pi1");
     site.assert_all_serve(PI1, "second");
     assert_eq!(site.read("named", "/data/dirty").len(), 100_000);
@@ -142,7 +144,8 @@ fn a_read_only_sole_manager_refuses_a_move_and_exports_its_data() {
     let site = Site::from_nodes(vec![node_on_card(), Node::start()]).deploy_all_kinds();
     fail_card(site.node());
     let running = containers(&site);
-    site.fails("compose move pi2");
+    let refusal = site.fails("compose move pi2");
+    assert!(refusal.contains("Read-only file system"), "{refusal}");
     assert_eq!(containers(&site), running);
     site.assert_all_serve(PI1, "first");
     assert!(site.node().skep(&["info"]).err.contains("skep takeover FILE"));

@@ -29,6 +29,7 @@ fn a_writable_bind_in_memory_is_reported_until_it_is_read_only() {
     assert!(site.node_problems().contains("is in memory"));
     assert!(site.run("check").out.contains("is in memory"));
     site.node().wait_for_log("is in memory");
+    assert!(site.run("compose backup ~/backup").err.contains("is in memory, and is lost"));
 
     site.compose_file(&["db: image: plain, volumes: ['./data:/data:ro', logs:/logs]"]);
     site.run("compose up -d");
