@@ -3,16 +3,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use skep_base::id::NodeId;
 use skep_host::data::DataStore;
 use skep_host::data::defect::Defect;
 use skep_logic::data::written_data;
 use skep_model::data_name::DataName;
 use skep_model::engine::diagnosis::{KIND_DATA_ROOT, KIND_STORAGE, Warning};
+use skep_model::node::Role;
 use skep_model::problem::{Problem, argument};
 use skep_model::task::Task;
 use skep_os::hostname;
 
-use crate::handle::SwarmState;
 use crate::host::Host;
 use crate::storage::node_files;
 
@@ -21,17 +22,26 @@ pub(crate) fn blocking(data_root: &Path) -> Option<Defect> {
     Defect::of_data_root(data_root).filter(|defect| defect.blocks_tasks())
 }
 
-/// The warnings about the data root, and about the data that these local tasks write.
-pub(crate) fn warnings(host: &Host, state: SwarmState, tasks: &[Arc<Task>]) -> Vec<Warning> {
+/// The warnings about the data root, and about the data that these local tasks write. `member` has
+/// this node's ID and role while it is in a swarm.
+pub(crate) fn warnings(
+    host: &Host,
+    member: Option<(NodeId, Role)>,
+    tasks: &[Arc<Task>],
+) -> Vec<Warning> {
     let root_defect = Defect::of_data_root(host.data.path());
     let mut warnings = Vec::from_iter(root_defect.map(|defect| {
         let kind = if defect.blocks_tasks() { KIND_DATA_ROOT } else { KIND_STORAGE };
-        let problem = match (defect, state) {
-            (Defect::ReadOnly, SwarmState::Active { node, manager, .. }) => {
+        let problem = match (defect, member) {
+            (Defect::ReadOnly, Some((node, role))) => {
                 let managers = node_files::read_managers(&host.data).unwrap_or_default();
                 let others = managers.iter().filter(|it| it.node != node).count();
                 let cause = defect.describe_data_root(host.data.path());
-                with_rescue(cause, manager.then_some(others), &argument(&hostname::read()))
+                with_rescue(
+                    cause,
+                    (role == Role::Manager).then_some(others),
+                    &argument(&hostname::read()),
+                )
             }
             _ => defect.in_data_root(host.data.path()),
         };

@@ -29,7 +29,7 @@ use super::event_log::EventLog;
 use super::images::Fetcher;
 use super::node_info::{self, HostInfo};
 use super::options::Options;
-use super::rpc::Outage;
+use super::outage::Outage;
 use super::storage::identity::Identity;
 use super::storage::mesh_cache::MeshCache;
 use super::storage::node_files;

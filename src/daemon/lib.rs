@@ -18,10 +18,11 @@
 //! discovery                  gossip
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
+//! defects                    warns of data that is read-only or in memory
 //! host, config, storage      this host's components, its configuration and its state files
 //! images                     fetches the images of tasks
 //! event_log                  recent events, to which the API subscribes
-//! requests, status, node_info, options, error, sink
+//! requests, status, node_info, outage, options, error, sink
 //! ```
 
 #![allow(
@@ -51,6 +52,7 @@ mod manager;
 mod moves;
 pub mod node_info;
 pub mod options;
+mod outage;
 pub mod requests;
 pub mod rpc;
 mod security;

@@ -422,8 +422,9 @@ fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
         _ => format!(". The old copy stays on {from}: {}", with_own_names(&error)),
     };
     ctx.print_error(&format!("Moved {volumes} to {to}{note}"))?;
-    let source = resolve_node(&ctx.client, from).map(|id| ctx.client.on_node(&id));
-    if let Ok(Some(_)) = source.and_then(|node| data_root_warning(&node, DISK_TIMEOUT_SECS)) {
+    if let Ok(Some(id)) = standby::node_id(&ctx.client, Some(from))
+        && let Ok(Some(_)) = data_root_warning(&ctx.client.on_node(&id), DISK_TIMEOUT_SECS)
+    {
         ctx.warn(&Problem::new(format!(
             "{from} could not record this move. Switch it off and erase its disk: after a reboot \
              without a manager, it would start the services on the old copy"

@@ -16,6 +16,7 @@ use skep_model::engine::diagnosis::{
     KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_STALLED, Warning,
 };
 use skep_model::engine::usage::Usage;
+use skep_model::node::Role;
 use skep_model::problem::Problem;
 use skep_model::protocol::control::DataplaneStats;
 use skep_model::protocol::route::ListenKey;
@@ -109,14 +110,13 @@ impl Handle {
     }
 
     fn storage_warnings(&self) -> Vec<Warning> {
+        let SwarmState::Active { node, manager, .. } = self.swarm() else {
+            return defects::warnings(&self.shared.host, None, &[]);
+        };
         let request = |reply_tx| Request::LocalTasks { reply_tx };
-        let tasks = matches!(self.swarm(), SwarmState::Active { .. })
-            .then(|| self.send_request_with_timeout(TASKS_TIMEOUT_SECS, request));
-        defects::warnings(
-            &self.shared.host,
-            self.swarm(),
-            &tasks.and_then(Result::ok).unwrap_or_default(),
-        )
+        let tasks = self.send_request_with_timeout(TASKS_TIMEOUT_SECS, request).unwrap_or_default();
+        let role = if manager { Role::Manager } else { Role::Worker };
+        defects::warnings(&self.shared.host, Some((node, role)), &tasks)
     }
 
     /// Describes the containers that stay paused, and the pulls that hang.

@@ -19,8 +19,8 @@ mod directory;
 mod event;
 mod host_changes;
 mod images;
+mod join_names;
 mod managers;
-mod outage;
 mod renewal;
 mod requests;
 mod server;
@@ -63,9 +63,9 @@ pub(crate) use self::event::{
     IncomingSession, LeaderEvent, NodeEvent, PeerResponder, RpcEvent, respond,
 };
 pub(crate) use self::images::standby::SlowFetches;
-pub(crate) use self::outage::Outage;
 pub use self::thread::RpcClient;
 use crate::images::Fetcher;
+use crate::outage::Outage;
 use crate::sink::Sink;
 use crate::storage::stale_images::StaleImages;
 

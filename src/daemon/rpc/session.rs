@@ -28,10 +28,10 @@ use smol::future::or;
 use super::calls::{local_state, reachability};
 use super::directory::SessionLeader;
 use super::managers::{self, CallError};
-use super::outage::ELECTION_TIME;
 use super::renewal;
 use super::{LeaderEvent, ManagerDirectory, RpcEvent, Shared};
 use crate::node_info;
+use crate::outage::ELECTION_TIME;
 
 /// Delay between attempts to find the leader.
 const RETRY_DELAY: Duration = Duration::from_millis(300);

@@ -8,7 +8,7 @@ use skep_host::peers::Listener;
 use skep_os::reactor;
 use smol::LocalExecutor;
 
-use super::{Shared, host_changes, images, outage, renewal, server, session};
+use super::{Shared, host_changes, images, join_names, renewal, server, session};
 
 /// Capacity of the job queue, which exceeds the event loop's limit on pending commands. Overflow is
 /// dropped; forwards and probes are retried.
@@ -75,7 +75,7 @@ pub(super) fn run(
     tasks.spawn(host_changes::watch(Arc::clone(shared)));
     tasks.spawn(host_changes::watch_volumes(Arc::clone(shared)));
     tasks.spawn(host_changes::watch_hostname(Arc::clone(shared)));
-    tasks.spawn(outage::resolve_join_names(Arc::clone(shared)));
+    tasks.spawn(join_names::resolve_in_outages(Arc::clone(shared)));
     tasks.spawn(images::standby::maintain(Arc::clone(shared)));
     let start_jobs = async {
         while let Ok(job) = jobs.recv().await {

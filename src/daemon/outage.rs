@@ -1,31 +1,22 @@
-//! Records why this node has no session with the leader, and looks for managers that have moved.
+//! Records why this node has no session with the leader.
 //!
 //! An outage starts with the first attempt to open a session, and ends with the leader's first
-//! message. While it lasts, the names by which the node has joined are resolved again.
+//! message.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
-use async_io::Timer;
 use skep_base::collections::BTreeMap;
-use skep_base::error_chain;
 use skep_base::sync::Mutex;
 use skep_base::time::Wall;
-use skep_host::peers::resolve;
 use skep_model::problem::Problem;
 use skep_os::clock;
 
-use super::Shared;
-
 /// A longer outage is more than an election.
-pub(super) const ELECTION_TIME: Duration = Duration::from_secs(3);
+pub(crate) const ELECTION_TIME: Duration = Duration::from_secs(3);
 
 /// An outage is reported once it has lasted this long.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
-
-/// The interval between lookups of the join names grows with the outage, up to this limit.
-const LOOKUP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The most addresses whose failures are kept. At the limit, the oldest failure is dropped.
 const FAILURES_MAX: usize = 8;
@@ -34,7 +25,7 @@ const FAILURES_MAX: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Outage {
     state: Mutex<Option<State>>,
-    /// Wakes [`resolve_join_names`].
+    /// Wakes [`Self::wait_for_start`].
     started: (Sender<()>, Receiver<()>),
 }
 
@@ -54,7 +45,7 @@ impl Default for Outage {
 
 impl Outage {
     /// Records an attempt to open a session, and logs the outage once it is to be reported.
-    pub(super) fn record_attempt(&self) {
+    pub(crate) fn record_attempt(&self) {
         let mut state = self.state.lock();
         let state = state.get_or_insert_with(|| {
             log_unsent!(trace, self.started.0.try_send(()), "a lookup is already due");
@@ -68,7 +59,7 @@ impl Outage {
         }
     }
 
-    pub(super) fn record_failure(&self, address: &dyn ToString, text: String) {
+    pub(crate) fn record_failure(&self, address: &dyn ToString, text: String) {
         let mut state = self.state.lock();
         let Some(State { failures, .. }) = state.as_mut() else { return };
         failures.insert(address.to_string(), (Instant::now(), text));
@@ -79,7 +70,7 @@ impl Outage {
         }
     }
 
-    fn forget_failure(&self, address: &str) {
+    pub(crate) fn forget_failure(&self, address: &str) {
         if let Some(state) = self.state.lock().as_mut() {
             state.failures.remove(address);
         }
@@ -91,8 +82,13 @@ impl Outage {
         }
     }
 
+    /// Waits until an outage has started since the last call.
+    pub(crate) async fn wait_for_start(&self) {
+        log_err!(debug, self.started.1.recv().await, "cannot wait for an outage");
+    }
+
     /// Zero if there is no outage.
-    pub(super) fn duration(&self) -> Duration {
+    pub(crate) fn duration(&self) -> Duration {
         self.state.lock().as_ref().map_or(Duration::ZERO, |state| state.since.elapsed())
     }
 
@@ -118,31 +114,5 @@ impl State {
         Some(Problem::new(cause).separated_by(". ").advise(
             "It keeps trying. Check its network, and that most managers run and accept connections",
         ))
-    }
-}
-
-/// Resolves the names by which this node has joined, during each outage. Their addresses become
-/// candidates for every manager.
-pub(super) async fn resolve_join_names(shared: Arc<Shared>) {
-    let outage = &shared.outage;
-    while !shared.join_names.is_empty() && outage.started.1.recv().await.is_ok() {
-        Timer::after(ELECTION_TIME).await;
-        while outage.duration() >= ELECTION_TIME {
-            let mut addresses = Vec::new();
-            for name in &shared.join_names {
-                match resolve(name).await {
-                    Ok(found) => {
-                        outage.forget_failure(name);
-                        addresses.extend(found);
-                    }
-                    Err(err) => outage.record_failure(name, error_chain::format(&err)),
-                }
-            }
-            if !addresses.is_empty() {
-                shared.directory.lock().named = addresses;
-            }
-            let interval = (outage.duration() / 4).clamp(ELECTION_TIME, LOOKUP_INTERVAL_MAX);
-            Timer::after(interval).await;
-        }
     }
 }
