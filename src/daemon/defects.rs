@@ -47,8 +47,13 @@ pub(crate) fn warnings(
         };
         Warning::new(kind, problem)
     }));
-    // The warning about the data root covers its volumes.
-    let is_uncovered = |name: &DataName| name.is_bind() || root_defect.is_none();
+    // The warning about the data root covers its volumes. If it is read-only, only that warning
+    // has the right way to rescue any data.
+    let is_uncovered = |name: &DataName| match root_defect {
+        Some(Defect::ReadOnly) => false,
+        Some(Defect::Overlay | Defect::InMemory) => name.is_bind(),
+        None => true,
+    };
     for task in tasks.iter().filter(|task| task.should_run()) {
         for problem in of_task(&host.data_store, task, is_uncovered) {
             let service = task.service_name.to_string();
@@ -74,13 +79,14 @@ fn with_rescue(cause: String, other_managers: Option<usize>, name: &str) -> Prob
                 "skep backup FILE",
             )
             .mention(" and", "skep compose backup FOLDER")
-            .mention(". Then switch this node off, and on a worker run", "skep takeover FILE"),
+            .mention(". Then switch this node off, and on a worker run", "skep takeover FILE")
+            .mention(" and", "skep compose restore FOLDER"),
         Some(1) => problem
             .mention(" Save each volume to another disk with", "skep volume export -o FILE VOLUME")
             .mention(". If the other manager leads, run", format!("skep node demote {name}"))
             .mention(" and", "skep compose move NODE")
             .mention(" there. Otherwise switch this node off, and run", "skep takeover")
-            .advise(" on the other"),
+            .advise(" on the other. Import the exports afterwards, because a standby may be older"),
         Some(_) | None => problem
             .mention(" On a manager, run", "skep compose move NODE")
             .mention(" or", "skep volume move VOLUME NODE")

@@ -142,10 +142,10 @@ impl Volumes {
         let data =
             |state: &str| Problem::new(format!("{} would be {state}", name.describe())).about(name);
         let problem = match (Defect::of_data_root(data_root), self.defect(name)) {
-            (Some(Defect::ReadOnly), _) => Problem::new(
-                Defect::ReadOnly.describe_data_root(data_root),
-            )
-            .advise("use another node. A restore chooses one once this node is switched off"),
+            (Some(Defect::ReadOnly), _) => {
+                Problem::new(Defect::ReadOnly.describe_data_root(data_root))
+                    .advise("switch this node off, so that the data goes to another one")
+            }
             (Some(defect), _) => defect.in_data_root(data_root),
             (None, Some(Defect::ReadOnly)) => data("on a file system that is read-only")
                 .advise("make it writable, or mount another disk there"),

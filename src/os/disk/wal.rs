@@ -53,7 +53,7 @@ pub enum WalError {
         path: PathBuf,
     },
     /// An earlier fsync failed.
-    #[error("the log {} is closed: the disk failed to persist a write (look for I/O errors in dmesg, then restart skep)", dir.display())]
+    #[error("the log {} is closed: the disk failed to persist a write (look for I/O errors in dmesg. If the disk is read-only now, see 'skep help recovery'; otherwise restart skep)", dir.display())]
     Poisoned { dir: PathBuf },
     /// A file is corrupt.
     #[error("{} is damaged at byte {offset}", path.display())]

@@ -57,10 +57,6 @@ fn a_read_only_node_is_reported_and_gets_no_new_task() {
     let cause = format!("the data root {} is read-only", worker.data_root().display());
     let info = worker.skep(&["info"]).err;
     assert!(info.contains(&cause) && info.contains("skep compose move NODE"), "{info}");
-    assert!(
-        info.contains(&site.expand("app_absolute writes to bind source \"~/files\"")),
-        "{info}"
-    );
     assert!(worker.fails(&["check"]).out.contains(&cause));
     assert!(site.node_problems().contains("is read-only"));
 
@@ -164,6 +160,18 @@ fn the_read_only_follower_of_two_managers_is_demoted_and_rescued() {
     fail_card(&site.cluster.nodes[PI2]);
     let warning = site.cluster.nodes[PI2].skep(&["info"]).err;
     site.run(&site.remedy(&warning, "node demote", "pi2"));
+    site.run("compose move pi1");
+    site.assert_all_serve(PI1, "second");
+}
+
+#[test]
+fn data_is_rescued_from_a_read_only_disk_beside_a_healthy_data_root() {
+    let site = site(2);
+    let worker = &site.cluster.nodes[PI2];
+    run_checked(Command::new("mount").args(["-o", "remount,abort"]).arg(worker.dir.join("disk")));
+    let problems = site.node_problems();
+    let is_reported = |service| problems.contains(&format!("service app_{service} writes to"));
+    assert!(is_reported("absolute") && !is_reported("named"), "{problems}");
     site.run("compose move pi1");
     site.assert_all_serve(PI1, "second");
 }
