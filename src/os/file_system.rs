@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::{NixPath, libc};
-use skep_archive::mounts::{MOUNTINFO, column, resolve};
+use skep_archive::mounts::{column, resolve};
+
+/// A thread may have a mount namespace of its own.
+const MOUNTINFO: &str = "/proc/thread-self/mountinfo";
 
 /// The mount options of a file system that refuses writes. After an error, newer kernels stop ext4
 /// without the option `ro`.
