@@ -4,8 +4,9 @@
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, argument};
 use skep_model::service::Service;
+use skep_model::volume_move::{Phase, VolumeMove};
 
 use crate::data::{Catalog, copy_problem, local_data, named_mounts};
 use crate::restore_state::hold_reason;
@@ -115,13 +116,54 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
 /// One line for each problem, with the name of its service.
 #[must_use]
 pub fn lines(view: &View) -> Vec<Problem> {
+    let mut found = by_service(view);
+    for (service, problem) in view.volume_moves.iter().filter_map(|it| of_kept_source(view, it)) {
+        found.entry(service).or_default().push(problem);
+    }
     let mut lines = Vec::new();
-    for (service, problems) in by_service(view) {
+    for (service, problems) in found {
         for problem in problems {
             lines.push(problem.prefixed(format!("service {service}: ")).about(service));
         }
     }
     lines
+}
+
+/// Reports the old copy that a move could not remove, with a service that uses the data.
+///
+/// A source with a read-only disk cannot record the move. After a reboot it restarts its old tasks
+/// until it reaches the leader, and no node can tell afterwards whether clients wrote to them.
+fn of_kept_source<'a>(view: &'a View, ended: &VolumeMove) -> Option<(&'a str, Problem)> {
+    if ended.phase != Phase::Completed || ended.error.is_empty() {
+        return None;
+    }
+    let (source, _) = view.nodes.iter().find(|(node, _)| node.id == ended.from)?;
+    let claims = |name| view.volumes.get(name).into_iter().flat_map(|record| &record.claims);
+    let has_returned = |name| {
+        let mut later = view.volume_moves.iter().filter(|it| it.id > ended.id);
+        claims(name).any(|claim| claim.node == source.id)
+            || later.any(|it| it.to == source.id && it.phase == Phase::Completed && it.covers(name))
+    };
+    let kept = ended.volumes.iter().filter(|it| !source.lacks_volume(it) && !has_returned(*it));
+    let kept = Vec::from_iter(kept);
+    let service = &kept.iter().flat_map(|name| claims(*name)).next()?.service;
+    let (host, names) =
+        (source.display_name(), Vec::from_iter(kept.iter().map(|it| it.describe())));
+    let mut problem = Problem::new(format!(
+        "{host} has kept an old copy of {} after a move. If it has since started without a manager, \
+         that copy may have writes that the live one lacks",
+        names.join(" and ")
+    ))
+    .about_all(&kept)
+    .separated_by(". ")
+    .mention("Save what you need, run", "skep leave --force")
+    .mention(" there or switch it off, and run", format!("skep node rm {}", argument(&host)));
+    if !kept.iter().any(|name| name.is_bind()) {
+        let volumes = Vec::from_iter(kept.iter().map(|it| it.argument())).join(" ");
+        let command = format!("skep volume rm --node {} {volumes}", argument(&host));
+        problem = problem.mention(". If its disk works, it suffices to run", command);
+    }
+    Some((service.as_str(), problem))
 }
 
 /// A claim outlives the mount, and a service may be stopped. A held one may have no task.

@@ -140,6 +140,11 @@ impl Site {
         self.problems_in(&["node warnings"])
     }
 
+    /// The same for the services.
+    pub(super) fn service_problems(&self) -> String {
+        self.problems_in(&["services"])
+    }
+
     fn problems_in(&self, checks: &[&str]) -> String {
         let report = self.try_run("check --cluster --format json").out;
         let report: serde_json::Value = serde_json::from_str(&report).unwrap();

@@ -35,6 +35,17 @@ fn fail_card(node: &Node) {
     }
 }
 
+/// Checks and mounts the file systems, as a boot does. It uses copies, because the mount namespaces
+/// of other nodes keep the failed ones.
+fn repair_card(node: &Node) {
+    for name in CARD {
+        let script = r#"cp --sparse=always "$1" "$1.new" && { e2fsck -fy "$1.new" || [ $? = 1 ]; } &&
+            mount -o loop,noinit_itable "$1.new" "$2""#;
+        let (image, point) = (node.dir.join(format!("{name}.img")), node.dir.join(name));
+        run_checked(Command::new("sh").args(["-c", script, "sh"]).args([image, point]));
+    }
+}
+
 /// All kinds of data are on pi2, which has a card.
 fn site(count: usize) -> Site {
     let nodes = (0..count).map(|n| if n == PI2 { node_on_card() } else { Node::start() });
@@ -103,6 +114,48 @@ fn data_is_rescued_from_a_read_only_node() {
     assert!(!site.node_problems().contains("OUTDATED-COPY"));
     site.write_all(PI1, "third");
     site.run("compose down");
+}
+
+#[test]
+fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
+    let mut site = site(2);
+    for name in CARD {
+        run_checked(Command::new("sync").arg("-f").arg(site.cluster.nodes[PI2].dir.join(name)));
+    }
+    fail_card(&site.cluster.nodes[PI2]);
+    site.run("compose move pi1");
+    site.write_all(PI1, "third");
+    site.switch_off(PI2);
+    repair_card(&site.cluster.nodes[PI2]);
+    site.cluster.nodes[PI1].stop_daemon();
+    site.boot(PI2);
+    let worker = &site.cluster.nodes[PI2];
+    for kind in &KINDS {
+        let (container, script) = (format!("app-{}-1", kind.service), "echo late >/data/late");
+        let write = || worker.skep(&["exec", &container, "sh", "-c", script]);
+        worker.wait("an old task accepts a write", || (write().code == 0).then_some(()));
+    }
+    site.cluster.nodes[PI1].start_daemon();
+    site.cluster.wait_state(PI1, PI2, "ready");
+    site.assert_all_serve(PI1, "third");
+    let problems = site.service_problems();
+    for kind in &KINDS {
+        let alarm = format!("service app_{}: pi2 has kept an old copy of", kind.service);
+        assert!(problems.contains(&alarm), "{problems}");
+    }
+    let worker = &site.cluster.nodes[PI2];
+    let found = run_checked(Command::new("find").arg(&worker.dir).args(["-name", "late"]));
+    assert_eq!(String::from_utf8(found.stdout).unwrap().lines().count(), KINDS.len());
+
+    let remove = site.remedy(&problems, "volume rm", "app_data");
+    site.node().wait("the volume is unused", || (site.try_run(&remove).code == 0).then_some(()));
+    site.node().wait("its alarm ends", || {
+        (!site.service_problems().contains("service app_named")).then_some(())
+    });
+    worker.ok(&["leave", "--force"]);
+    site.cluster.wait_state(PI1, PI2, "down");
+    site.run(&site.remedy(&problems, "node rm", "pi2"));
+    assert_eq!(site.service_problems(), "");
 }
 
 #[test]
