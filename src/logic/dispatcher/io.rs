@@ -102,7 +102,7 @@ pub enum Output {
     Accept(SessionId),
     /// Send the refusal and close the connection.
     Refuse(SessionId, Refusal),
-    /// Tell the user that a second machine with this node's identity has been refused.
+    /// Raise a warning: the leader has refused a second machine with this node's identity.
     CloneRefused(NodeId, Problem),
     Send(SessionId, SessionUpdate),
     /// Close the node's session.

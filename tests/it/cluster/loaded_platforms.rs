@@ -1,5 +1,5 @@
 //! Services that select one platform of a loaded multi-platform archive. Both platforms have this
-//! machine's busybox, and `$V` tells them apart.
+//! machine's busybox, and a different value in the environment variable `V`.
 
 use std::fs;
 use std::net::TcpListener;

@@ -254,7 +254,7 @@ pub struct Registration {
     /// The highest fence that the node has accepted. It shows whether the store is older.
     #[serde(with = "Advisory::<7>")]
     pub fence: crate::cluster::Fence,
-    /// A random number for each start of the daemon. It tells clones apart behind one address.
+    /// A random number for each start of the daemon. It distinguishes clones behind one address.
     #[serde(with = "Advisory::<13>")]
     pub instance: u64,
 }
