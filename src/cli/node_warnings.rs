@@ -18,9 +18,9 @@ use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::sharing::SERVICE_PREFIX;
 
-use super::client::Client;
 use super::client::nodes::{NodeClient, request_all};
 use super::client::query::Filters;
+use super::client::{Client, encode};
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
@@ -35,7 +35,7 @@ const DETACHED_TIMEOUT_SECS: u64 = 1;
 const TIMEOUT_SECS: u64 = 2;
 
 /// How long a command waits for the warnings of a node whose disk may be failing.
-pub(super) const DISK_TIMEOUT_SECS: u64 = 20;
+const DISK_TIMEOUT_SECS: u64 = 20;
 
 /// How long `init`, `join` and `restore` wait for warnings. A manager first waits for a leader.
 const SETUP_TIMEOUT_SECS: u64 = 15;
@@ -123,15 +123,19 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
 }
 
 /// The warning of a node whose data root keeps tasks from starting.
-pub(super) fn data_root_warning(
-    node: &Client,
-    timeout_secs: u64,
-) -> Result<Option<Warning>, CliError> {
+fn data_root_warning(node: &Client, timeout_secs: u64) -> Result<Option<Warning>, CliError> {
     match fetch(node, timeout_secs) {
         // An older release has no warnings.
         Err(error) if error.is_not_found() => Ok(None),
         response => Ok(response?.warnings.into_iter().find(|it| it.kind == KIND_DATA_ROOT)),
     }
+}
+
+/// Whether a node responds that its data root keeps no change. `node` is its name or ID.
+pub(super) fn cannot_write(client: &Client, node: &str) -> bool {
+    let warning = |node: Node| data_root_warning(&client.on_node(&node.id), DISK_TIMEOUT_SECS);
+    let node = client.get(&format!("/nodes/{}", encode(node)));
+    matches!(node.and_then(warning), Ok(Some(_)))
 }
 
 /// Fails if one of these nodes could not start a task again. A command calls it before it stops

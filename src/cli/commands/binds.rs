@@ -14,6 +14,7 @@ use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::message::own_names;
+use crate::node_warnings::cannot_write;
 
 /// How long a node may take to list the edits that it has set aside.
 const STATUS_TIMEOUT_SECS: u64 = 10;
@@ -38,9 +39,13 @@ pub(super) fn explain_renames(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     let Some(paths) = written(data, &ctx.client)? else { return Ok(()) };
+    let files = if cannot_write(&ctx.client, from) {
+        format!("any files that {to} has there")
+    } else {
+        format!("the old files on {from}, and any that {to} has there,")
+    };
     ctx.print_error(&format!(
-        "Services write to {paths}, so the old files on {from}, and any that {to} has there, are \
-         renamed to NAME.replaced-DATE-N."
+        "Services write to {paths}, so {files} are renamed to NAME.replaced-DATE-N."
     ))
 }
 

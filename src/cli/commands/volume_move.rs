@@ -28,7 +28,7 @@ use crate::context::Context;
 use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
 use crate::message::{own_names, with_own_names};
-use crate::node_warnings::{DISK_TIMEOUT_SECS, data_root_warning};
+use crate::node_warnings::cannot_write;
 use crate::output::architecture;
 use crate::output::format::{Listing, Row, row};
 use crate::output::progress_bar::ProgressBar;
@@ -422,9 +422,7 @@ fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
         _ => format!(". The old copy stays on {from}: {}", with_own_names(&error)),
     };
     ctx.print_error(&format!("Moved {volumes} to {to}{note}"))?;
-    if let Ok(Some(id)) = standby::node_id(&ctx.client, Some(from))
-        && let Ok(Some(_)) = data_root_warning(&ctx.client.on_node(&id), DISK_TIMEOUT_SECS)
-    {
+    if cannot_write(&ctx.client, from) {
         ctx.warn(&Problem::new(format!(
             "{from} could not record this move. Switch it off and erase its disk: after a reboot \
              without a manager, it would start the services on the old copy"

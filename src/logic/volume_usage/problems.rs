@@ -156,13 +156,23 @@ fn of_kept_source<'a>(view: &'a View, ended: &VolumeMove) -> Option<(&'a str, Pr
     ))
     .about_all(&kept)
     .separated_by(". ")
-    .mention("Save what you need, run", "skep leave --force")
-    .mention(" there or switch it off, and run", format!("skep node rm {}", argument(&host)));
-    if !kept.iter().any(|name| name.is_bind()) {
-        let volumes = Vec::from_iter(kept.iter().map(|it| it.argument())).join(" ");
-        let command = format!("skep volume rm --node {} {volumes}", argument(&host));
-        problem = problem.mention(". If its disk works, it suffices to run", command);
+    ;
+    let host = argument(&host);
+    let volumes = Vec::from_iter(kept.iter().filter(|it| !it.is_bind()).map(|it| it.argument()));
+    for volume in &volumes {
+        let export = format!("skep volume export --node {host} -o FILE {volume}");
+        problem = problem.mention("Save it with", export).advise(". ");
     }
+    if volumes.len() < kept.len() {
+        problem = problem.advise("A bind is renamed to NAME.replaced-DATE-N once its disk works. ");
+    } else {
+        let remove = format!("skep volume rm --node {host} {}", volumes.join(" "));
+        problem = problem.mention("If the disk works, run", remove).advise(". ");
+    }
+    let problem = problem.mention(
+        "To replace the disk, switch the node off, and run",
+        format!("skep node rm {host}"),
+    );
     Some((service.as_str(), problem))
 }
 

@@ -32,6 +32,7 @@ use crate::deploy::spec::{key_of, mounts};
 use crate::deploy::wait::new_tasks::{NewTasks, Restart};
 use crate::error::{CliError, plain};
 use crate::message::{own_name, with_own_names};
+use crate::node_warnings::cannot_write;
 use crate::output::architecture;
 use crate::poll::Poller;
 use crate::tasks::ObservedTask;
@@ -141,6 +142,14 @@ fn without_last_round(standby: &Standby) -> Problem {
     )
 }
 
+/// The target's volume may be an old copy that has been written to since its data moved away.
+fn other_volume(name: &DataName, host: &str) -> Problem {
+    Problem::new(format!("{host} has another volume {name}, which may have data that yours lacks"))
+        .about(name)
+        .mention("save it with", format!("skep volume export --node {host} -o FILE {name}"))
+        .run(", and remove it with", format!("skep volume rm --node {host} {name}"))
+}
+
 /// Also checks the target's disks.
 fn describe_data(
     groups: &[&ProjectGroup],
@@ -164,23 +173,23 @@ fn describe_data(
             )?,
         };
         needs.extend(group.roots.iter().cloned().zip(sizes));
-        all.extend(group.roots.iter().map(|_| (*group, standby)));
+        let is_read_only = cannot_write(client, &group.node_id);
+        all.extend(group.roots.iter().map(|_| (*group, standby, is_read_only)));
     }
     let (statuses, mut lines) = (data::check_space(&to.client, host, &needs)?, Vec::new());
-    for (((name, bytes), status), (group, standby)) in needs.iter().zip(statuses).zip(all) {
+    for (((name, bytes), status), source) in needs.iter().zip(statuses).zip(all) {
+        let (group, standby, is_read_only) = source;
         let (from, is_written) =
             (&group.node_name, name.is_bind() && !group.read_only.contains(name));
         let is_folder = state.folders.iter().any(|folder| *name == *folder.path);
         lines.push(match standby {
             Some(it) if it.excluded.contains(name) => format!("WARNING: {name} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
+            Some(_) if is_read_only => format!("{name} switches to its standby. The old files stay on {from}, which cannot write."),
             Some(_) if is_written && is_folder => format!("{name} switches to its standby. The folder stays on {from}, with outdated data."),
             Some(_) if is_written => format!("{name} switches to its standby. Its files on {from} become the new standby."),
             Some(_) => format!("{name} switches from {from} to its standby."),
-            None if !name.is_bind() && status.has_content => {
-                let problem = Problem::new(format!("{host} has another volume {name}")).about(name);
-                let command = format!("skep volume rm --node {host} {name}");
-                return Err(plain(problem.run("remove it with", command)));
-            }
+            None if !name.is_bind() && status.has_content => return Err(plain(other_volume(name, host))),
+            None if is_read_only => format!("{name} ({}) is copied. The old files stay on {from}, which cannot write.", human_size_3(*bytes)),
             None if is_written && is_folder => format!("{name} ({}) is copied. The folder stays on {from}, with outdated data.", human_size_3(*bytes)),
             None if is_written => format!("{name} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
             None => format!("{name} ({}) is copied from {from}.", human_size_3(*bytes)),

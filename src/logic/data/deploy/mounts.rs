@@ -11,8 +11,12 @@ use super::service::{Planned, Source};
 impl Planner<'_> {
     pub(super) fn check_mounts(&self, service: &Planned<'_>) {
         if service.eligible.is_empty() {
-            return service
-                .warn("no node satisfies the constraints, so the service will wait".into());
+            // `platform` adds a constraint that is not in the user's file.
+            let constraints = service.new.service.spec.task.placement.constraints.join(", ");
+            let text = format!(
+                "no node satisfies the constraints ({constraints}), so the service will wait"
+            );
+            return service.warn(text.into());
         }
         service.new.volumes().iter().for_each(|name| self.check_volume(service, name));
         for source @ Source { name, target, mount } in &service.new.sources() {

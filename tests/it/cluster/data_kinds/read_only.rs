@@ -6,7 +6,7 @@ use std::process::Command;
 use super::KINDS;
 use super::fixture::{PI1, PI2, PI3, Site};
 use crate::cluster::task_nodes;
-use crate::node::{Node, run_checked};
+use crate::node::{CommandOutput, Node, run_checked};
 
 /// The directories of a node that are on its card: the data root, and the disk behind `~`.
 const CARD: [&str; 2] = ["data", "disk"];
@@ -57,6 +57,15 @@ fn site(count: usize) -> Site {
 
 fn containers(site: &Site) -> String {
     site.run("service ps -q --filter desired-state=running app_named app_relative").out
+}
+
+/// Checks that a move from pi2 promises no change on its card.
+#[track_caller]
+fn assert_keeps_old_files(output: &CommandOutput) {
+    let text = format!("{}{}", output.out, output.err);
+    assert!(text.contains("The old files stay on pi2"), "{text}");
+    let promises = ["DATE-N on pi2", "the old files on pi2", "become the new standby"];
+    assert!(!promises.iter().any(|it| text.contains(it)), "{text}");
 }
 
 #[test]
@@ -123,7 +132,7 @@ fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
         run_checked(Command::new("sync").arg("-f").arg(site.cluster.nodes[PI2].dir.join(name)));
     }
     fail_card(&site.cluster.nodes[PI2]);
-    site.run("compose move pi1");
+    assert_keeps_old_files(&site.run("compose move pi1"));
     site.write_all(PI1, "third");
     site.switch_off(PI2);
     repair_card(&site.cluster.nodes[PI2]);
@@ -147,13 +156,16 @@ fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
     let found = run_checked(Command::new("find").arg(&worker.dir).args(["-name", "late"]));
     assert_eq!(String::from_utf8(found.stdout).unwrap().lines().count(), KINDS.len());
 
+    let export = site.remedy(&problems, "volume export", "app_data");
+    site.run(&export.replace("FILE", "~/old.tar"));
+    run_checked(Command::new("grep").args(["-qa", "late"]).arg(site.path(PI1, "~/old.tar")));
+    assert!(site.fails("compose move pi2").contains("skep volume export --node pi2"));
     let remove = site.remedy(&problems, "volume rm", "app_data");
     site.node().wait("the volume is unused", || (site.try_run(&remove).code == 0).then_some(()));
     site.node().wait("its alarm ends", || {
         (!site.service_problems().contains("service app_named")).then_some(())
     });
-    worker.ok(&["leave", "--force"]);
-    site.cluster.wait_state(PI1, PI2, "down");
+    site.switch_off(PI2);
     site.run(&site.remedy(&problems, "node rm", "pi2"));
     assert_eq!(site.service_problems(), "");
 }
@@ -168,7 +180,7 @@ fn a_standby_takes_over_from_a_read_only_node_and_no_restore_stops_its_services(
     let refusal = site.fails("volume restore --at 0s app_data");
     assert!(refusal.contains("read-only"), "{refusal}");
     assert_eq!(containers(&site), running);
-    site.run("compose move pi1");
+    assert_keeps_old_files(&site.run("compose move pi1"));
     site.assert_all_serve(PI1, "third");
 }
 

@@ -514,6 +514,7 @@ fn compose_starts_new_services_where_the_user_expects_them() {
     }
     assert_eq!(deploy("a host compose, b host", "").notes, ["Service a starts on here"]);
     deploy("a /s stick", "content /s n2").assert_message("W (device not available)", "device");
+    deploy("a only:n9", "").assert_message("W constraints (node.hostname==n9), so", "no node");
 }
 
 #[test]
