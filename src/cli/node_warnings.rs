@@ -131,7 +131,7 @@ fn data_root_warning(node: &Client, timeout_secs: u64) -> Result<Option<Warning>
     }
 }
 
-/// Whether a node responds that its data root keeps no change. `node` is its name or ID.
+/// Whether a node reports a data root that is read-only or on an overlay. `node` is its name or ID.
 pub(super) fn cannot_write(client: &Client, node: &str) -> bool {
     let warning = |node: Node| data_root_warning(&client.on_node(&node.id), DISK_TIMEOUT_SECS);
     let node = client.get(&format!("/nodes/{}", encode(node)));

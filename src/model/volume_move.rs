@@ -92,7 +92,8 @@ pub enum MoveCommand {
         #[serde(with = "problem::as_text")]
         error: Problem,
     },
-    /// Aborts a move at the user's request, unless tasks may have started on the target.
+    /// Aborts a move at the user's request, unless tasks may have started on the target. If the move
+    /// [has kept the old copy](VolumeMove::has_kept_source), the user accepts that instead.
     Cancel { id: u64 },
 }
 
@@ -121,6 +122,12 @@ impl VolumeMove {
     #[must_use]
     pub fn locks(&self, volume: &DataName) -> bool {
         self.phase.locks_volumes() && self.covers(volume)
+    }
+
+    /// Whether the move has completed without removing the source's copy.
+    #[must_use]
+    pub fn has_kept_source(&self) -> bool {
+        self.phase == Phase::Completed && !self.error.is_empty()
     }
 
     /// Whether the move copies this volume or host path.

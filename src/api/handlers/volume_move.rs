@@ -55,8 +55,9 @@ pub(super) fn cancel(engine: &dyn Engine, volume: &DataName) -> Result<Reply, Ap
     if let Some(reply) = super::standby::cancel_switchover(engine, &view, volume) {
         return reply;
     }
-    let current =
-        view.volume_moves.iter().find(|it| it.phase.locks_volumes() && includes(it, volume));
+    let moves = || view.volume_moves.iter().filter(|it| includes(it, volume));
+    let current = moves().find(|it| it.phase.locks_volumes());
+    let current = current.or_else(|| moves().find(|it| it.has_kept_source()));
     send(engine, MoveCommand::Cancel { id: current.ok_or_else(|| not_moving(volume))?.id })?;
     Ok(Reply::empty(204))
 }

@@ -125,7 +125,7 @@ pub struct Ls {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "move", note = "[VOLUME] [NODE]")]
 pub struct Move {
-    /// cancel the move of VOLUME
+    /// cancel the move of VOLUME, or the report of its old copy
     #[argh(switch)]
     pub cancel: bool,
     /// exit immediately instead of waiting for the move to complete

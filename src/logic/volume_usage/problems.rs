@@ -6,7 +6,7 @@ use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::problem::{Problem, argument};
 use skep_model::service::Service;
-use skep_model::volume_move::{Phase, VolumeMove};
+use skep_model::volume_move::VolumeMove;
 
 use crate::data::{Catalog, copy_problem, local_data, named_mounts};
 use crate::restore_state::hold_reason;
@@ -117,7 +117,8 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
 #[must_use]
 pub fn lines(view: &View) -> Vec<Problem> {
     let mut found = by_service(view);
-    for (service, problem) in view.volume_moves.iter().filter_map(|it| of_kept_source(view, it)) {
+    let moves = view.volume_moves.iter().filter(|it| it.has_kept_source());
+    for (service, problem) in moves.filter_map(|it| of_kept_source(view, it)) {
         found.entry(service).or_default().push(problem);
     }
     let mut lines = Vec::new();
@@ -134,46 +135,46 @@ pub fn lines(view: &View) -> Vec<Problem> {
 /// A source with a read-only disk cannot record the move. After a reboot it restarts its old tasks
 /// until it reaches the leader, and no node can tell afterwards whether clients wrote to them.
 fn of_kept_source<'a>(view: &'a View, ended: &VolumeMove) -> Option<(&'a str, Problem)> {
-    if ended.phase != Phase::Completed || ended.error.is_empty() {
-        return None;
-    }
     let (source, _) = view.nodes.iter().find(|(node, _)| node.id == ended.from)?;
     let claims = |name| view.volumes.get(name).into_iter().flat_map(|record| &record.claims);
-    let has_returned = |name| {
-        let mut later = view.volume_moves.iter().filter(|it| it.id > ended.id);
-        claims(name).any(|claim| claim.node == source.id)
-            || later.any(|it| it.to == source.id && it.phase == Phase::Completed && it.covers(name))
+    // A volume that has returned to the source has replaced the old copy there.
+    let is_gone = |name: &DataName| {
+        let has_returned = view
+            .volumes
+            .get(name)
+            .is_some_and(|record| record.claims.iter().any(|claim| claim.node == source.id));
+        source.lacks_volume(name) || (has_returned && !name.is_bind())
     };
-    let kept = ended.volumes.iter().filter(|it| !source.lacks_volume(it) && !has_returned(*it));
-    let kept = Vec::from_iter(kept);
-    let service = &kept.iter().flat_map(|name| claims(*name)).next()?.service;
-    let (host, names) =
-        (source.display_name(), Vec::from_iter(kept.iter().map(|it| it.describe())));
+    let kept = Vec::from_iter(ended.volumes.iter().filter(|name| !is_gone(name)));
+    let claim = kept.iter().flat_map(|name| claims(*name)).next()?;
+    let host = source.display_name();
+    let names = Vec::from_iter(kept.iter().map(|name| name.describe())).join(" and ");
     let mut problem = Problem::new(format!(
-        "{host} has kept an old copy of {} after a move. If it has since started without a manager, \
-         that copy may have writes that the live one lacks",
-        names.join(" and ")
+        "a move has left an old copy of {names} on {host}. If {host} has since started without a \
+         manager, that copy may have writes that the live one lacks"
     ))
     .about_all(&kept)
-    .separated_by(". ")
-    ;
+    .separated_by(". ");
     let host = argument(&host);
-    let volumes = Vec::from_iter(kept.iter().filter(|it| !it.is_bind()).map(|it| it.argument()));
-    for volume in &volumes {
-        let export = format!("skep volume export --node {host} -o FILE {volume}");
-        problem = problem.mention("Save it with", export).advise(". ");
+    for name in &kept {
+        let name_argument = name.argument();
+        problem = if name.is_bind() {
+            problem.mention(
+                format!("On {host}, find the files with"),
+                format!("ls -d {name_argument}*"),
+            )
+        } else {
+            let export = format!("skep volume export --node {host} -o FILE {name_argument}");
+            problem.mention("Save the volume with", export)
+        };
+        problem = problem.advise(". ");
     }
-    if volumes.len() < kept.len() {
-        problem = problem.advise("A bind is renamed to NAME.replaced-DATE-N once its disk works. ");
-    } else {
-        let remove = format!("skep volume rm --node {host} {}", volumes.join(" "));
-        problem = problem.mention("If the disk works, run", remove).advise(". ");
-    }
-    let problem = problem.mention(
-        "To replace the disk, switch the node off, and run",
+    let dismiss = format!("skep volume move --cancel {}", kept[0].argument());
+    let problem = problem.mention("Then end this report with", dismiss).mention(
+        format!(", or if the disk has failed, switch {host} off and run"),
         format!("skep node rm {host}"),
     );
-    Some((service.as_str(), problem))
+    Some((claim.service.as_str(), problem))
 }
 
 /// A claim outlives the mount, and a service may be stopped. A held one may have no task.

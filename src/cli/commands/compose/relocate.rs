@@ -144,10 +144,12 @@ fn without_last_round(standby: &Standby) -> Problem {
 
 /// The target's volume may be an old copy that has been written to since its data moved away.
 fn other_volume(name: &DataName, host: &str) -> Problem {
-    Problem::new(format!("{host} has another volume {name}, which may have data that yours lacks"))
-        .about(name)
-        .mention("save it with", format!("skep volume export --node {host} -o FILE {name}"))
-        .run(", and remove it with", format!("skep volume rm --node {host} {name}"))
+    Problem::new(format!(
+        "{host} has another volume {name}, which may have data that the live one lacks"
+    ))
+    .about(name)
+    .mention("save it with", format!("skep volume export --node {host} -o FILE {name}"))
+    .run(", and remove it with", format!("skep volume rm --node {host} {name}"))
 }
 
 /// Also checks the target's disks.

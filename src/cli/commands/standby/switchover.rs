@@ -15,6 +15,7 @@ use crate::commands::binds;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::message::with_own_names;
+use crate::node_warnings::cannot_write;
 use crate::output::standby::{last_error, problem};
 
 /// How long the CLI waits for the first round in the new direction. The leader continues afterwards.
@@ -88,6 +89,7 @@ pub(super) fn describe(standby: &Standby, client: &Client) -> Result<String, Cli
         false => "The restore points are deleted.",
     };
     let paths = binds::written(&standby.data, client)?
+        .filter(|_| !cannot_write(client, &standby.holder_id))
         .map(|it| format!("\nServices write to {it}, so only {to} will have files there."));
     Ok(format!(
         "{first}\nThe services stop on {from}, and start on {to} once their last writes are copied.{}",

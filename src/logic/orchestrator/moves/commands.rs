@@ -41,6 +41,11 @@ pub(crate) fn execute(tx: &mut Transaction<'_>, command: MoveCommand) -> Result<
         MoveCommand::Advance { id, phase } => advance(tx, find(tx, id, Some(phase))?)?,
         MoveCommand::Abort { id, phase, error } => abort(tx, find(tx, id, Some(phase))?, error)?,
         MoveCommand::Cancel { id } => {
+            let kept = tx.data.moves().iter().find(|it| it.id == id && it.has_kept_source());
+            if let Some(kept) = kept.cloned() {
+                tx.set_move(id, Some(VolumeMove { error: Problem::default(), ..kept }));
+                return Ok(());
+            }
             let current = find(tx, id, None)?;
             match current.phase {
                 Phase::Published => {

@@ -64,7 +64,8 @@ fn containers(site: &Site) -> String {
 fn assert_keeps_old_files(output: &CommandOutput) {
     let text = format!("{}{}", output.out, output.err);
     assert!(text.contains("The old files stay on pi2"), "{text}");
-    let promises = ["DATE-N on pi2", "the old files on pi2", "become the new standby"];
+    let promises =
+        ["DATE-N on pi2", "the old files on pi2", "become the new standby", "so only pi1"];
     assert!(!promises.iter().any(|it| text.contains(it)), "{text}");
 }
 
@@ -149,7 +150,7 @@ fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
     site.assert_all_serve(PI1, "third");
     let problems = site.service_problems();
     for kind in &KINDS {
-        let alarm = format!("service app_{}: pi2 has kept an old copy of", kind.service);
+        let alarm = format!("service app_{}: a move has left an old copy of", kind.service);
         assert!(problems.contains(&alarm), "{problems}");
     }
     let worker = &site.cluster.nodes[PI2];
@@ -159,12 +160,20 @@ fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
     let export = site.remedy(&problems, "volume export", "app_data");
     site.run(&export.replace("FILE", "~/old.tar"));
     run_checked(Command::new("grep").args(["-qa", "late"]).arg(site.path(PI1, "~/old.tar")));
-    assert!(site.fails("compose move pi2").contains("skep volume export --node pi2"));
-    let remove = site.remedy(&problems, "volume rm", "app_data");
+    let refusal = site.fails("compose move pi2");
+    assert!(refusal.contains("skep volume export --node pi2"), "{refusal}");
+    let remove = site.remedy(&refusal, "volume rm", "app_image_data_1");
     site.node().wait("the volume is unused", || (site.try_run(&remove).code == 0).then_some(()));
     site.node().wait("its alarm ends", || {
-        (!site.service_problems().contains("service app_named")).then_some(())
+        (!site.service_problems().contains("service app_image")).then_some(())
     });
+    site.run(&site.remedy(&problems, "volume move --cancel", "~/files"));
+    let remaining = site.service_problems();
+    assert!(
+        remaining.contains("app_relative") && !remaining.contains("app_absolute"),
+        "{remaining}"
+    );
+    site.assert_all_serve(PI1, "third");
     site.switch_off(PI2);
     site.run(&site.remedy(&problems, "node rm", "pi2"));
     assert_eq!(site.service_problems(), "");
