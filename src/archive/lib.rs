@@ -42,4 +42,4 @@ pub use listing::for_each_file;
 pub use pack::Packer;
 pub use privileged::Privileged;
 pub use reader::{Entry, Kind, TarStream};
-pub use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount};
+pub use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount, open_with_retries};

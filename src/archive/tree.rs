@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
 use nix::errno::Errno;
@@ -70,11 +70,23 @@ pub fn open_child_on_same_mount(directory: &File, name: &[u8]) -> io::Result<Fil
 fn open_path(directory: &File, path: &[u8], resolve: ResolveFlag) -> io::Result<File> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let how = OpenHow::new().flags(flags).resolve(resolve);
+    Ok(open_with_retries(directory, path, how)?.into())
+}
+
+/// Calls `openat2`, and retries if a rename or a mount anywhere on the host has disturbed the lookup.
+///
+/// # Errors
+/// As `openat2`.
+pub fn open_with_retries(
+    directory: impl AsFd,
+    path: &(impl nix::NixPath + ?Sized),
+    how: OpenHow,
+) -> nix::Result<OwnedFd> {
     let mut retries = 0;
     loop {
-        match openat2(directory, path, how) {
+        match openat2(&directory, path, how) {
             Err(Errno::EAGAIN) if retries < RESOLVE_RETRIES_MAX => retries += 1,
-            result => return Ok(result?.into()),
+            result => return result,
         }
     }
 }
@@ -97,4 +109,33 @@ pub(super) fn is_kernel_file_system(file: &File) -> io::Result<bool> {
         statfs::SECURITYFS_MAGIC,
     ];
     Ok(kernel_types.contains(&fstatfs(file)?.filesystem_type()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, thread};
+
+    use super::*;
+
+    #[test]
+    fn renames_elsewhere_fail_no_lookup() {
+        let path = std::env::temp_dir().join(format!("skep-lookup-{}", std::process::id()));
+        fs::create_dir_all(path.join("0")).unwrap();
+        let root = File::open(&path).unwrap();
+        let how = OpenHow::new().flags(OFlag::O_PATH).resolve(ResolveFlag::RESOLVE_IN_ROOT);
+        let mut failures = 0;
+        thread::scope(|scope| {
+            let renames = scope.spawn(|| {
+                for n in 0..2_000 {
+                    fs::rename(path.join(n.to_string()), path.join((n + 1).to_string())).unwrap();
+                    thread::sleep(std::time::Duration::from_micros(50));
+                }
+            });
+            while !renames.is_finished() {
+                failures += usize::from(open_with_retries(&root, "../..", how).is_err());
+            }
+        });
+        fs::remove_dir_all(&path).unwrap();
+        assert_eq!(failures, 0);
+    }
 }

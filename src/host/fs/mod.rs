@@ -8,7 +8,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag};
 use nix::libc;
 use nix::mount::{MntFlags, umount2};
 use skep_model::host_error::ErrorKind;
@@ -83,7 +83,7 @@ pub(crate) fn open_in_root(root: &dyn AsFd, path: &Path, flags: OFlag) -> nix::R
     let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
     let how = OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(resolve);
     let path = if path.as_os_str().is_empty() { Path::new("/") } else { path };
-    openat2(root, path, how)
+    skep_archive::open_with_retries(root, path, how)
 }
 
 /// Returns the target of a mount with single slashes and none at the end.

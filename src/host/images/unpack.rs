@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::thread;
 
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat, openat2};
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, major, makedev, minor, mkdirat, mknodat};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat, write};
 use rustix::fs::{XattrFlags, setxattr};
@@ -35,10 +35,6 @@ pub(super) const PATH_BYTES_MAX: usize = 4095;
 
 /// Memory charged for each deferred directory mtime, in addition to its path.
 const TIME_BYTES: u64 = 96;
-
-/// Maximum openat2 retries after `EAGAIN`, which a concurrent rename anywhere on the host can
-/// cause.
-const RESOLVE_RETRIES_MAX: u32 = 128;
 
 const COPY_BYTES: usize = 64 * 1024;
 pub(super) const WHITEOUT: &[u8] = b".wh.";
@@ -234,13 +230,7 @@ impl LayerWriter {
                     | ResolveFlag::RESOLVE_NO_MAGICLINKS
                     | ResolveFlag::RESOLVE_NO_XDEV,
             );
-        let mut retries = 0;
-        loop {
-            match openat2(&*self.root, path, how) {
-                Err(Errno::EAGAIN) if retries < RESOLVE_RETRIES_MAX => retries += 1,
-                result => return result,
-            }
-        }
+        skep_archive::open_with_retries(&*self.root, path, how)
     }
 
     /// Removes any existing file at the entry's path, unless both are directories. Returns what was
