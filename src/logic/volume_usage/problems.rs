@@ -133,7 +133,7 @@ pub fn lines(view: &View) -> Vec<Problem> {
 /// Reports the old copy that a move could not remove, with a service that uses the data.
 ///
 /// A source with a read-only disk cannot record the move. After a reboot it restarts its old tasks
-/// until it reaches the leader, and no node can tell afterwards whether clients wrote to them.
+/// until it reaches the leader. Writes to the old copy in that time are not recorded anywhere else.
 fn of_kept_source<'a>(view: &'a View, ended: &VolumeMove) -> Option<(&'a str, Problem)> {
     let (source, _) = view.nodes.iter().find(|(node, _)| node.id == ended.from)?;
     let claims = |name| view.volumes.get(name).into_iter().flat_map(|record| &record.claims);
