@@ -54,7 +54,8 @@ pub struct NodeVolume {
 /// A request to set the node of a volume or bind source.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimCommand {
-    /// Makes this node's copy the one that services use, and gives up the others.
+    /// Makes this node's copy the one that services use, and gives up the others. If several nodes
+    /// have claims, those that are in use may stay.
     Choose { name: DataName, node: NodeId },
     /// Sets the claim of a service, which need not exist yet, on a bind source. Without a node, it
     /// drops the claim. The node may create the path until a task has used it.

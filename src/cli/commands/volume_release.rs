@@ -89,9 +89,31 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
     } else if !confirm(ctx, &warning)? {
         return Err(plain(format!("{subject} was not released")));
     }
-    let query = to.map(|node| format!("?to={}", encode(&node.id))).unwrap_or_default();
+    let query = to.as_ref().map(|node| format!("?to={}", encode(&node.id))).unwrap_or_default();
     ctx.client.post_empty(&format!("/skep/volumes/{}/release{query}", encode(name.as_str())))?;
+    report_kept_claims(ctx, name, to.as_ref())?;
     ctx.print_line(name.as_str())
+}
+
+/// If several nodes have claims, the manager may keep those that are in use.
+fn report_kept_claims(
+    ctx: &mut Context,
+    name: &DataName,
+    to: Option<&Node>,
+) -> Result<(), CliError> {
+    // Without a choice, a waiting task may already have made a new claim.
+    let Some(to) = to else { return Ok(()) };
+    let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
+    let copies = volumes.into_iter().chain(binds);
+    for kept in copies.filter(|it| it.name == *name && it.claimed && it.node_id != to.id) {
+        ctx.print_error(&sanitize(&format!(
+            "WARNING: {} on {} is still the copy of service {}.",
+            name.describe(),
+            kept.node_label(),
+            kept.claimed_by.join(", ")
+        )))?;
+    }
+    Ok(())
 }
 
 /// Whether the node responds that the path does not exist.

@@ -84,6 +84,19 @@ fn a_task_waits_for_its_drained_node_until_the_volume_is_released() {
 }
 
 #[test]
+fn a_release_names_the_claim_that_stays() {
+    let cluster = database_on_a_worker();
+    let manager = &cluster.nodes[0];
+    let pin = format!("--constraint node.id=={}", cluster.id(0));
+    run(manager, &format!("service create --name other {pin} --mount src=data,dst=/d skep/hello"));
+
+    let release = run(manager, &format!("volume release --force --to {} data", cluster.id(0)));
+    assert!(release.err.contains("is still the copy of service db"), "{release:?}");
+    assert!(!release.err.contains("copy of service other"), "{release:?}");
+    assert!(claims(manager).contains(&format!("data/{}/Ready/db", cluster.id(1))));
+}
+
+#[test]
 fn prune_keeps_the_volumes_that_services_refer_to() {
     let cluster = Cluster::swarm(&["worker"]);
     let [manager, worker] = &cluster.nodes[..] else { panic!("two nodes") };

@@ -143,7 +143,14 @@ impl World {
     }
 
     /// `skep volume release --to NODE`, with any node that has a copy.
+    ///
+    /// A deploy that overlaps a takeover can claim a path on a second node. A choice then keeps the
+    /// claim that is in use, as the command reports, but [`super::data_history`] follows one copy.
     fn choose_copy(&mut self, name: &DataName) -> Option<Command> {
+        let claims = self.reference.store.volume(name).claims.clone();
+        if claims.windows(2).any(|pair| pair[0].node != pair[1].node) {
+            return None;
+        }
         let nodes = self.machines.iter().map(|it| it.id);
         let nodes: Vec<_> = nodes.filter(|it| self.copy_on(*it, name).is_some()).collect();
         let node = self.random.pick(Stream::DataWorkload, &nodes)?;
