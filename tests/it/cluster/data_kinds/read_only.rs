@@ -162,11 +162,15 @@ fn a_rescued_card_that_boots_again_keeps_and_reports_its_old_copy() {
     run_checked(Command::new("grep").args(["-qa", "late"]).arg(site.path(PI1, "~/old.tar")));
     let refusal = site.fails("compose move pi2");
     assert!(refusal.contains("skep volume export --node pi2"), "{refusal}");
-    let remove = site.remedy(&refusal, "volume rm", "app_image_data_1");
+    // The refusal names the first volume, and the order follows the services' random IDs.
+    let (volume, alarm) = if refusal.contains("app_data") {
+        ("app_data", "service app_named")
+    } else {
+        ("app_image_data_1", "service app_image")
+    };
+    let remove = site.remedy(&refusal, "volume rm", volume);
     site.node().wait("the volume is unused", || (site.try_run(&remove).code == 0).then_some(()));
-    site.node().wait("its alarm ends", || {
-        (!site.service_problems().contains("service app_image")).then_some(())
-    });
+    site.node().wait("its alarm ends", || (!site.service_problems().contains(alarm)).then_some(()));
     site.run(&site.remedy(&problems, "volume move --cancel", "~/files"));
     let remaining = site.service_problems();
     assert!(
