@@ -71,11 +71,13 @@ impl Points {
     }
 
     fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
-        let seconds =
-            time.map(|it| parse_time("at", it, age::now(), age::local_zone)).transpose()?;
+        let now = age::now();
+        let seconds = time.map(|it| parse_time("at", it, now, age::local_zone)).transpose()?;
         let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
+        // The time of a point is rounded up, so that of the newest may still be in the future.
         let found = self.all.iter().rfind(|point| {
-            age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
+            age::parse_micros(&point.time)
+                .is_some_and(|micros| (micros / 1_000_000).min(now.cast_signed()) <= limit)
         });
         found.ok_or_else(|| {
             plain(
