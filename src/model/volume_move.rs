@@ -17,7 +17,8 @@ pub const LEVEL: u32 = 5;
 /// The most unfinished moves. A further one is refused.
 pub const MOVES_MAX: usize = 512;
 
-/// The most finished moves that remain when a move starts. The oldest are removed.
+/// The most finished moves that remain when a move starts. The oldest are removed, unless their
+/// source still has an old copy.
 pub const HISTORY_MAX: usize = 64;
 
 /// The most volumes in one move. A larger group is refused.

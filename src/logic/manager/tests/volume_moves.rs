@@ -14,7 +14,7 @@ use skep_model::status::Wait;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::Mismatch;
-use skep_model::volume_move::{LEVEL, MoveCommand, Phase, VolumeMove};
+use skep_model::volume_move::{HISTORY_MAX, LEVEL, MoveCommand, Phase, VolumeMove};
 
 use super::Harness;
 use crate::command::Command;
@@ -259,6 +259,30 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
     swarm.advance_to(Phase::Published);
     assert_eq!((swarm.claims("data"), swarm.placement("db")), ((vec![1], vec![2]), "pi1".into()));
     assert!(swarm.current().id > first);
+}
+
+#[test]
+fn the_history_keeps_a_move_while_its_source_has_the_old_copy() {
+    let mut swarm = Swarm::with_database();
+    swarm.start("data", 2).unwrap();
+    swarm.advance_to(Phase::Published);
+    swarm.connect(2, &["data"], LEVEL);
+    let id = swarm.current().id;
+    let abort = MoveCommand::Abort { id, phase: Phase::Published, error: "read-only".into() };
+    swarm.execute(Command::MoveVolume(abort)).unwrap();
+    assert!(swarm.current().has_kept_source());
+
+    let oldest_after_failed_moves = |swarm: &mut Swarm, count| {
+        for _ in 0..count {
+            swarm.start("data", 3).unwrap();
+            swarm.cancel().unwrap();
+            swarm.advance(Phase::Aborting).unwrap();
+        }
+        swarm.0.manager.store().volume_moves()[0].id
+    };
+    assert_eq!(oldest_after_failed_moves(&mut swarm, HISTORY_MAX + 2), id);
+    swarm.connect(1, &[], LEVEL);
+    assert_ne!(oldest_after_failed_moves(&mut swarm, 1), id);
 }
 
 /// Changes the stopped task and its successor. Returns whether the successor exists.

@@ -85,7 +85,8 @@ fn start(
         Group::on_node(data, std::slice::from_ref(volume), from).with_removed_services(data, from);
     let to = check_start(data, &group, from, to)?;
     let finished = tx.data.moves().iter().rev().filter(|it| it.phase.is_finished());
-    let obsolete: Vec<u64> = finished.skip(HISTORY_MAX).map(|it| it.id).collect();
+    let obsolete = finished.skip(HISTORY_MAX).filter(|it| !names_old_copy(tx, it));
+    let obsolete: Vec<u64> = obsolete.map(|it| it.id).collect();
     obsolete.into_iter().for_each(|id| tx.set_move(id, None));
     let services: BTreeSet<_> = group.services().map(|it| it.spec.name.to_string()).collect();
     let id = tx.store.cluster().map_or(0, |cluster| cluster.epoch << EPOCH_SHIFT) | tx.index;
@@ -103,6 +104,12 @@ fn start(
     new.encode().map_err(|error| error.to_string())?;
     tx.set_move(id, Some(new));
     Ok(())
+}
+
+/// Whether the cluster check needs this move to report a copy that is still on its source.
+fn names_old_copy(tx: &Transaction<'_>, ended: &VolumeMove) -> bool {
+    let source = tx.store.node(ended.from).filter(|_| ended.has_kept_source());
+    source.is_some_and(|node| ended.volumes.iter().any(|name| !node.lacks_volume(name)))
 }
 
 /// Checks that a group can move now, and returns its target.
