@@ -66,6 +66,7 @@ fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
         let status = statuses.iter().find(|it| it.id == record.id).cloned();
         let status =
             status.unwrap_or_else(|| Status { problem: problem.into(), ..Status::default() });
+        let lacks_image = status.lacks_image;
         let mut standby = to_json(view, record, status);
         standby.age = standby.age.or_else(|| age_of_newest_point(engine, view, record));
         // A new leader takes some seconds to record the same.
@@ -74,6 +75,10 @@ fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
             && standby.age > standby.settings.max_age
         {
             standby.state = StandbyState::Behind;
+        }
+        if standby.state == StandbyState::Current && lacks_image {
+            standby.state = StandbyState::Behind;
+            standby.lacks_only_image = true;
         }
         standby
     };
@@ -359,6 +364,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
         problem: details.record(status.problem),
         destination_problem: details.record(status.destination_problem),
+        lacks_only_image: false,
         error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
         error: details.record(record.error.clone()),
         details,

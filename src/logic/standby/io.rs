@@ -62,6 +62,10 @@ pub enum Action {
 }
 
 impl Operation {
+    pub(super) const fn is_prefetch(&self) -> bool {
+        matches!(self.action, Action::Prefetch(_))
+    }
+
     #[must_use]
     pub fn request(&self, action: NodeAction) -> NodeRequest {
         let Self { id, step, name, data, .. } = self.clone();
@@ -92,4 +96,6 @@ pub struct Status {
     pub problem_kind: FailureKind,
     /// Why the standby's node could not put the copy in its place. It is part of the problem.
     pub destination_problem: Problem,
+    /// The standby's node lacks an image of the services. The problem names it.
+    pub lacks_image: bool,
 }

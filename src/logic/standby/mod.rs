@@ -30,6 +30,7 @@
 
 mod destination;
 mod health;
+mod images;
 pub mod io;
 mod rounds;
 mod schedule;

@@ -1,10 +1,9 @@
 //! Schedules the rounds of one standby, and derives from them what the store has to record.
 //!
-//! The standby fetches the services' images after a round. An image update proceeds without its
-//! restore point if rounds are failing, and may do so just after a leader change. An old disk image
-//! on the standby is noticed only if this leader has completed a round.
+//! An image update proceeds without its restore point if rounds are failing, and may do so just
+//! after a leader change. An old disk image on the standby is noticed only if this leader has
+//! completed a round.
 
-use skep_base::collections::BTreeMap;
 use skep_base::time::{Span, Time};
 use skep_model::label;
 use skep_model::problem::Problem;
@@ -27,9 +26,6 @@ const FIRST_ROUND_TIMEOUT: Span = Span::from_secs(15);
 
 /// How long an image update waits for its restore point.
 const UPDATE_DELAY_MAX: Span = Span::from_secs(120);
-
-/// How long the result of fetching an image counts. A user may have removed the image since.
-const FETCH_INTERVAL: Span = Span::from_secs(300);
 
 /// How many rounds in a row may fail before that is reported, or an update stops waiting.
 const FAILURES_TOLERATED: u32 = 2;
@@ -57,16 +53,6 @@ pub(super) struct Rounds {
     /// The start and the plan of the running round.
     running: Option<(Time, Copied)>,
     update_since: Option<Time>,
-    /// The last attempt to fetch each image.
-    fetched: BTreeMap<String, Fetch>,
-}
-
-#[derive(Debug)]
-struct Fetch {
-    /// When to fetch the image again.
-    due: Time,
-    /// Why the standby lacks the image.
-    problem: Option<Problem>,
 }
 
 impl Rounds {
@@ -96,15 +82,7 @@ impl Rounds {
             return Vec::new();
         }
         let reason = if is_update { Reason::Update } else { Reason::Interval };
-        let mut job = vec![
-            Action::OnHolder(NodeAction::CheckDisk),
-            self.begin(record, &plan.wanted, reason, cx),
-        ];
-        self.fetched.retain(|image, _| plan.images.contains(image));
-        let is_due =
-            |image: &&String| self.fetched.get(*image).is_none_or(|last| last.due <= cx.now.mono);
-        job.extend(plan.images.iter().filter(is_due).cloned().map(Action::Prefetch));
-        job
+        vec![Action::OnHolder(NodeAction::CheckDisk), self.begin(record, &plan.wanted, reason, cx)]
     }
 
     pub(super) fn begin(
@@ -203,40 +181,10 @@ impl Rounds {
         has_copied
     }
 
-    pub(super) fn end_fetch(
-        &mut self,
-        now: Time,
-        image: String,
-        result: &Result<Summary, Problem>,
-    ) {
-        let had_problem = self.fetched.get(&image).is_some_and(|last| last.problem.is_some());
-        let fetch = match result {
-            Ok(summary) if summary.has_more_work => Fetch {
-                due: now,
-                problem: Some(Problem::new(format!("the standby is still fetching image {image}"))),
-            },
-            Ok(_) => Fetch { due: now + FETCH_INTERVAL, problem: None },
-            Err(error) => Fetch {
-                // A first failure may come from a restart of the node, so the next round tries again.
-                due: if had_problem { now + FETCH_INTERVAL } else { now },
-                problem: Some(
-                    error
-                        .clone()
-                        .prefixed(format!("cannot provide the standby with image {image}: ")),
-                ),
-            },
-        };
-        self.fetched.insert(image, fetch);
-    }
-
     /// Why rounds keep failing.
     pub(super) fn error(&self) -> Option<Problem> {
         let is_lasting = self.failures > FAILURES_TOLERATED || self.conflict.is_some();
         self.error.clone().filter(|_| is_lasting || self.is_lost)
-    }
-
-    pub(super) fn image_error(&self) -> Option<Problem> {
-        self.fetched.values().find_map(|fetch| fetch.problem.clone())
     }
 
     /// Whether the copy lacks more writes than its maximum age allows.

@@ -48,6 +48,8 @@ engine! {
             problem_kind: Option<FailureKind>,
             /// Why the standby's node could not put the copy in its place. It is part of the problem.
             destination_problem: String,
+            /// The standby is Behind only because its node lacks an image, which the problem names.
+            lacks_only_image: bool,
             /// How the last round found the changes within files: `hint` or `scan`.
             method: String,
             /// Why large files are scanned.
@@ -129,11 +131,18 @@ engine! {
 }
 
 impl Standby {
+    /// Whether the copy is current, regardless of the services' images.
+    #[must_use]
+    pub fn has_current_data(&self) -> bool {
+        self.state == StandbyState::Current || self.lacks_only_image
+    }
+
     /// Why the user has to look at it.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         let state = match self.state {
             StandbyState::Behind if self.can_copy && !self.destination_problem.is_empty() => "",
+            StandbyState::Behind if self.lacks_only_image => "",
             StandbyState::Behind => "the copy is behind",
             StandbyState::Incomplete | StandbyState::Reversing => "the first copy is not complete",
             _ => "",

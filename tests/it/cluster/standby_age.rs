@@ -145,10 +145,14 @@ fn rounds_continue_while_the_standby_fetches_a_large_image() {
     holder.ok(&["image", "load", "-i", &noise_archive(holder, "large", 1, 16 << 20)]);
     run(manager, "service update -d --no-resolve-image --image large db");
     let is_fetching = || standby(manager)["Problem"].to_string().contains("still fetching image");
-    manager.wait("the fetch is reported", || is_fetching().then_some(()));
+    assert!(is_fetching());
+    assert_eq!(standby(manager)["State"], "behind");
+    let check = try_run(manager, "check --cluster --strict");
+    assert!(check.code == 1 && check.out.contains("still fetching image large"), "{check:?}");
     let before = rounds(manager);
     manager.wait("another round", || (rounds(manager) > before).then_some(()));
     assert!(is_fetching());
     limit_link(&cluster, 2, &["del", "root"]);
     manager.wait("the fetch ends", || standby(manager)["Problem"].is_null().then_some(()));
+    assert_eq!(standby(manager)["State"], "current");
 }

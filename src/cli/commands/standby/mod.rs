@@ -216,6 +216,9 @@ pub(super) fn wait_for_copy(
     };
     let last = watch(standby, &is_done, ctx)?.ok_or_else(|| no_standby(&standby.name))?;
     check_promotable(&last)?;
+    if last.lacks_only_image {
+        ctx.warn(&problem(&last))?;
+    }
     if is_complete(&last) {
         return ctx.print_error(&format!("The copy on {} is complete.", last.node_name));
     }
@@ -413,7 +416,7 @@ pub(super) fn normalize(name: &str) -> DataName {
 fn standby_row(standby: &Standby) -> Row {
     let (settings, round) = (&standby.settings, standby.last_round.as_ref());
     // The failure is over once the rounds and the checks after them succeed again.
-    let is_repaired = standby.state == StandbyState::Current && standby.can_copy;
+    let is_repaired = standby.has_current_data() && standby.can_copy;
     let failure = (!standby.error.is_empty() && !is_repaired)
         .then(|| format!("the last promotion or restore failed: {}", standby.error));
     let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);

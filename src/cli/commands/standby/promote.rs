@@ -113,7 +113,9 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
     super::explain_exclusions(&standby, ctx)?;
     ask(&question.join("\n"), args.force, ctx)?;
     // The leader may have found an old disk image while the question was open.
-    let is_behind = |it: &Standby| it.id == standby.id && it.state == StandbyState::Behind;
+    let is_behind = |it: &Standby| {
+        it.id == standby.id && it.state == StandbyState::Behind && !it.lacks_only_image
+    };
     if !is_behind(&standby) && fetch(&ctx.client)?.iter().any(is_behind) {
         return Err(plain(format!(
             "the standby was not promoted: the copy on {to} has fallen behind since its age was \

@@ -189,7 +189,7 @@ fn pending_failovers(client: &Client, nodes: &[Node]) -> Vec<Standby> {
     found.retain(|it| {
         it.settings.failover_after.is_some_and(|delay| delay <= FAILOVER_DELAY_NANOS_MAX)
             && it.failover_obstacle.is_empty()
-            && matches!(it.state, StandbyState::Current | StandbyState::Promoting)
+            && (it.has_current_data() || it.state == StandbyState::Promoting)
             && down.contains(&it.holder_id)
             && !down.contains(&it.node_id)
     });

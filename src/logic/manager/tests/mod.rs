@@ -34,6 +34,7 @@ mod problems;
 mod projects;
 mod standby;
 mod standby_destination;
+mod standby_images;
 mod standby_lease;
 mod standby_planned;
 mod stopped;

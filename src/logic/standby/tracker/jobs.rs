@@ -84,26 +84,39 @@ impl Tracker {
         Vec::new()
     }
 
-    /// The job of `Copying`: a round or a slice that is due, and the checks of both nodes.
+    /// The job of `Copying`: a round or a slice that is due, the checks of both nodes, and the
+    /// images that the standby's node may lack.
     fn copy_job(&mut self, cx: &mut Context<'_>) -> Vec<Action> {
         let mut job = Vec::new();
         if self.waiting.is_none() && self.awaited_service().is_none() {
             job = self.rounds.next_job(&self.record, &self.plan, cx);
         }
+        if job.iter().any(|action| matches!(action, Action::Round(_))) {
+            job.extend(self.destination_check(cx));
+            if !self.rounds.at_shutdown.is_pending() {
+                job.extend(self.images.after_round(cx.now.mono));
+            }
+        }
         if job.is_empty() && self.health.take_recheck(self.disk_check_interval(), cx) {
             job.push(Action::OnHolder(NodeAction::CheckDisk));
         }
-        let Some(check) = self.destination_check(cx) else { return job };
+        if !job.is_empty() || absence(self.record.node, cx).is_some() {
+            return job;
+        }
         let interval = self.record.settings.interval;
-        if let Some(round) = job.iter().position(|action| matches!(action, Action::Round(_))) {
-            job.insert(round + 1, check);
-        } else if job.is_empty()
-            && absence(self.record.node, cx).is_none()
+        if let Some(check) = self.destination_check(cx)
             && self.destination.take_recheck(interval, self.waiting.is_some(), cx)
         {
             job.push(check);
+        } else if self.fetches_images() {
+            job.extend(self.images.between_rounds(cx));
         }
         job
+    }
+
+    /// Whether the standby's node should have the images by now. The first copy comes before them.
+    pub(super) fn fetches_images(&self) -> bool {
+        self.record.phase == Phase::Copying && self.record.copied.freshness != Freshness::Incomplete
     }
 
     /// How often the holder's disk is checked between rounds. `None` if the rounds are enough.

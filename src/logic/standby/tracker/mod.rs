@@ -19,6 +19,7 @@ use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby, StandbyComman
 use super::Context;
 use super::destination::{self, Destination};
 use super::health::Health;
+use super::images::Images;
 use super::io::{Action, Operation, Output};
 use super::rounds::Rounds;
 use crate::command::CommandError;
@@ -57,12 +58,18 @@ pub(super) struct Tracker {
     history_error: Option<Problem>,
     health: Health,
     destination: Destination,
+    images: Images,
     /// Why no job can start, or why the last job of a phase other than `Copying` failed.
     waiting: Option<Problem>,
 }
 
 impl Tracker {
     pub(super) fn new(now: Time, record: Standby, plan: Plan) -> Self {
+        let mut images = match record.copied.freshness {
+            Freshness::Incomplete => Images::default(),
+            _ => Images::presumed(now, &plan.images),
+        };
+        images.follow(now, &plan.images);
         Self {
             record,
             plan,
@@ -78,6 +85,7 @@ impl Tracker {
             history_error: None,
             health: Health::default(),
             destination: Destination::default(),
+            images,
             waiting: None,
         }
     }
@@ -119,6 +127,10 @@ impl Tracker {
         if is_new_holder || is_new_step || record.settings != self.record.settings {
             self.rounds.due = now;
         }
+        if record.node != self.record.node {
+            self.images = Images::default();
+        }
+        self.images.follow(now, &plan.images);
         Self { record, plan, ..self }
     }
 
@@ -185,9 +197,13 @@ impl Tracker {
         let failed_since = self.health.failed_since();
         let is_waiting = self.waiting.is_some();
         let mut copied = self.rounds.copied(&self.record, &self.plan, failed_since, is_waiting, cx);
+        let recorded = self.record.copied.freshness;
         if destination::is_supported(node, cx) {
-            let recorded = self.record.copied.freshness;
             copied.freshness = self.destination.limit(copied.freshness, recorded);
+        }
+        // A user who waits for the first copy also waits for the images, unless a fetch is slow.
+        if recorded == Freshness::Incomplete && self.job.iter().any(Operation::is_prefetch) {
+            copied.freshness = recorded;
         }
         if copied != self.record.copied {
             self.propose(StandbyCommand::Update { step, copied }, cx);

@@ -101,7 +101,7 @@ impl Tracker {
         {
             // After an interrupted round, the next one would read all files.
             if self.is_round_running() {
-                self.job.retain(|it| !matches!(it.action, Action::Prefetch(_)));
+                self.job.retain(|it| !it.is_prefetch());
             } else {
                 self.cancel(cx.out);
             }

@@ -86,7 +86,7 @@ impl Tracker {
                 self.mark_behind(cx);
             }
             Action::Prefetch(image) => {
-                self.rounds.end_fetch(now, image, &reported);
+                self.images.end_fetch(now, &image, reported);
                 // The other images wait, so that they delay no round and do not compete for the disk.
                 if result.is_ok_and(|summary| summary.has_more_work) {
                     self.job.clear();

@@ -13,11 +13,12 @@ impl Tracker {
         // Rounds still work from a disk that has turned read-only.
         let can_copy = self.waiting.is_none() && self.rounds.error().is_none();
         let mut destination_problem = None;
+        let image_problem = self.images.problem().filter(|_| self.fetches_images());
         if self.record.phase == Phase::Copying {
             destination_problem = self.destination.problem().cloned();
             problems.extend(self.promotion_problem());
             problems.dedup();
-            problems.extend(self.rounds.image_error());
+            problems.extend(image_problem.clone());
             if let Some(service) = self.awaited_service() {
                 problems.push(
                     Problem::new(format!("the first copy waits for service {service} to start"))
@@ -38,6 +39,7 @@ impl Tracker {
             problem: Problem::join(problems, "; "),
             problem_kind: self.rounds.conflict.unwrap_or_default(),
             destination_problem: destination_problem.unwrap_or_default(),
+            lacks_image: image_problem.is_some(),
         }
     }
 

@@ -6,7 +6,6 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::data_name::DataName;
 use skep_model::engine::service::Service;
 use skep_model::engine::standby::{RestorePoint, Standby};
-use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
@@ -59,8 +58,7 @@ pub(super) fn standbys(
     for name in data {
         let covering = all.iter().filter(|standby| standby.covers(name));
         let usable = covering.clone().filter(|standby| {
-            standby.can_copy
-                && (standby.state == StandbyState::Current || points.contains_key(&standby.id))
+            standby.can_copy && (standby.has_current_data() || points.contains_key(&standby.id))
         });
         let mut excluded = all.iter().flat_map(|standby| &standby.excluded);
         let cause = format!("--restore-data needs a current standby of {}", name.describe());
