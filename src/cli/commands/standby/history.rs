@@ -71,13 +71,12 @@ impl Points {
     }
 
     fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
-        let now = age::now();
+        // The time of a point is rounded up to a second, so an age counts from the same instant.
+        let now = age::now() + 1;
         let seconds = time.map(|it| parse_time("at", it, now, age::local_zone)).transpose()?;
         let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
-        // The time of a point is rounded up, so that of the newest may still be in the future.
         let found = self.all.iter().rfind(|point| {
-            age::parse_micros(&point.time)
-                .is_some_and(|micros| (micros / 1_000_000).min(now.cast_signed()) <= limit)
+            age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
         });
         found.ok_or_else(|| {
             plain(
