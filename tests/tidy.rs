@@ -48,6 +48,7 @@ const LOGIC_LAYERS: &[&str] = &[
     "view",
     "store",
     "failure_detector",
+    "site",
     "worker_protocol",
     "volume_record",
     "template",
@@ -89,6 +90,7 @@ const CLI_LAYERS: &[&str] = &[
 
 const DAEMON_LAYERS: &[&str] = &[
     "lifecycle",
+    "site",
     "event_loop",
     "image_gc",
     "engine",

@@ -212,6 +212,7 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Pull(pull) => images::pull(&pull, images::Stored::Repair, ctx),
         Command::Secret(secret) => payload::secret(secret.command, ctx),
         Command::Service(service) => service::run(service.command, ctx),
+        Command::SiteKey(args) => commands::site_key::run(args, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),
         Command::Uninstall(uninstall) => host::uninstall(&uninstall, ctx, hooks),
         Command::Upgrade(upgrade) => commands::upgrade::run(&upgrade, ctx, hooks),

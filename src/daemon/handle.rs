@@ -48,8 +48,20 @@ pub(crate) struct Shared {
     pub(super) session_rejection: RwLock<Option<String>>,
     /// The nodes of which this leader has refused a clone, and when it last did.
     clones: Mutex<BTreeMap<NodeId, (Instant, Problem)>>,
+    pub(super) site: Mutex<SiteReport>,
     /// Since when this node's manager has known no leader.
     leaderless_since: RwLock<Option<Instant>>,
+}
+
+/// What the site file has led to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum SiteReport {
+    #[default]
+    NoFile,
+    /// The machine cannot use the file, or waits for something.
+    Problem(Problem),
+    /// The machine has been in a cluster since the daemon started.
+    Settled,
 }
 
 impl Shared {
@@ -61,6 +73,7 @@ impl Shared {
             refused_ports: RwLock::default(),
             session_rejection: RwLock::default(),
             clones: Mutex::default(),
+            site: Mutex::default(),
             leaderless_since: RwLock::default(),
         }
     }
@@ -107,6 +120,19 @@ impl Shared {
         let mut clones = self.clones.lock();
         clones.retain(|_, (at, _)| at.elapsed() < CLONE_REPORT_TIME);
         clones.values().map(|(_, problem)| problem.clone()).collect()
+    }
+
+    /// Why this machine is not in the cluster of its site, or cannot answer for it.
+    pub(super) fn site_problem(&self) -> Option<Problem> {
+        let has_left = self.swarm.read().0 == SwarmState::Inactive;
+        match &*self.site.lock() {
+            SiteReport::Problem(problem) => Some(problem.clone()),
+            SiteReport::Settled if has_left => Some(
+                Problem::new("this machine has left its site until the daemon starts again")
+                    .advise("remove the site file to keep it out"),
+            ),
+            SiteReport::NoFile | SiteReport::Settled => None,
+        }
     }
 
     /// Records or clears the reason why the session was rejected.

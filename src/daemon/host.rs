@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_base::io_error::if_exists;
 use skep_base::sync::Mutex;
+use skep_base::time::Span;
 use skep_host::cgroup_home;
 use skep_host::data::DataStore;
 use skep_host::data::defect::Defect;
@@ -33,6 +34,7 @@ use super::outage::Outage;
 use super::storage::identity::Identity;
 use super::storage::mesh_cache::MeshCache;
 use super::storage::node_files;
+use super::storage::provisional::Provisional;
 use super::storage::stale_images::StaleImages;
 use super::storage::writer::StateWriter;
 
@@ -61,6 +63,9 @@ pub(crate) struct Host {
     /// Is set once a worker has started.
     pub(crate) rebind: Mutex<Option<Rebind>>,
     pub(crate) outage: Arc<Outage>,
+    pub(crate) provisional: Arc<Provisional>,
+    /// Replaces the wait before a dead manager is replaced, in tests.
+    pub(crate) replace_after: Option<Span>,
     pub(crate) clock: Clock,
     pub(crate) event_log: Arc<EventLog>,
     /// Whether this process found an identity at startup or created one, and so owns the swarm
@@ -126,6 +131,8 @@ impl Host {
             info,
             rebind: Mutex::default(),
             outage: Arc::default(),
+            provisional: Arc::new(Provisional::load(&data)),
+            replace_after: options.replace_after.map(Span::from_secs),
             config_warnings: config.warnings.clone(),
             fetcher: Arc::new(Fetcher::new(Arc::clone(&images), data.images())),
             images,

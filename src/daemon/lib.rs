@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! lifecycle                  init, join, restore, unlock, leave, shutdown
+//! site                       forms a cluster from a site file
 //! event_loop                 passes events to the node and performs its outputs
 //! image_gc                   removes images under disk pressure
 //! engine                     the interface for the API
@@ -58,6 +59,7 @@ pub mod rpc;
 mod security;
 mod sessions;
 mod sink;
+mod site;
 pub mod status;
 mod storage;
 
@@ -111,6 +113,10 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
         for warning in &config.warnings {
             skep_os::log::print_plain(&format!("WARNING: {warning}\n"), true);
         }
+        if let Err(problem) = site::file::read(&config.site_path()) {
+            skep_os::log::print_plain(&format!("{problem}\n"), true);
+            return ExitCode::FAILURE;
+        }
         skep_os::log::print_plain("configuration OK\n", false);
         return ExitCode::SUCCESS;
     }
@@ -148,6 +154,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         .map_err(|err| Remedy::ResetNode.wrap(&host.data, "cannot read the node identity", err))?;
     if identity.as_ref().is_none_or(|identity| identity.leaving) {
         host.remove_leftovers(identity.is_some())?;
+        log_err_chain!(warn, host.provisional.set(None), "cannot remove an outdated record");
         identity = None;
     }
     if let Some(identity) = &mut identity
@@ -156,6 +163,7 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
         identity.listen = address.to_string();
         host.state_writer.queue_identity(identity.clone());
     }
+    site::start(&config.site_path(), &shared)?;
     let mut api = None;
     let mut start = || -> Result<(), Fatal> {
         if api.is_none() {

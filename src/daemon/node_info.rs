@@ -98,6 +98,7 @@ pub(super) fn read(options: &Options, runtime: &Runtime) -> HostInfo {
             outbound_only: None,
             removed_copies: Vec::new(),
             binds: Vec::new(),
+            provisional: None,
         },
         kernel,
         os: os_name(),

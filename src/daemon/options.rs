@@ -68,6 +68,9 @@ pub struct Options {
     /// file with an offset in seconds for the wall clock (for tests)
     #[argh(option, hidden_help)]
     pub clock_offset: Option<PathBuf>,
+    /// seconds for which a manager must be down before it is replaced (for tests)
+    #[argh(option, hidden_help)]
+    pub replace_after: Option<u64>,
     /// simulate a crash at this named point (for tests)
     #[argh(option, hidden_help)]
     pub failpoint: Option<String>,
@@ -248,7 +251,7 @@ fn check_flags(arguments: &[&str]) -> Result<(), String> {
     let visible_flags = || Options::get_args_info().flags.iter().filter(|flag| !flag.hidden);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        let hidden = matches!(*argument, "--failpoint" | "--clock-offset");
+        let hidden = matches!(*argument, "--failpoint" | "--clock-offset" | "--replace-after");
         let is_known =
             visible_flags().any(|flag| flag.long == *argument) || *argument == "-H" || hidden;
         let is_switch = visible_flags()

@@ -20,7 +20,7 @@ use skep_model::task::Task;
 use skep_model::volume_move::Phase;
 
 use super::error::{RequestError, Responder, reply};
-use super::status::{NodeStatus, ProbeTargets, ProxyStatus};
+use super::status::{NodeStatus, ProbeTargets, ProxyStatus, SiteStatus};
 
 /// Declares [`Request`] from rows of `Variant(fields) -> response;`. Each variant also gets the
 /// field `reply_tx`, which takes the response.
@@ -50,6 +50,7 @@ requests! {
     Local(task: TaskId, command: LocalCommand) -> ();
     Status() -> NodeStatus;
     ProxyStatus() -> ProxyStatus;
+    SiteStatus() -> SiteStatus;
     ProbeTargets() -> ProbeTargets;
     MoveProgress() -> Vec<(u64, Phase, Progress)>;
     StandbyStatus() -> Vec<standby::io::Status>;
@@ -93,6 +94,8 @@ pub struct InitRequest {
     pub autolock: bool,
     /// On a manager: keep the cluster state and continue as the only manager.
     pub force_new_cluster: bool,
+    /// The node founds a site of this many managers.
+    pub provisional: Option<u8>,
 }
 
 /// Parameters of `restore`.
@@ -120,6 +123,10 @@ pub struct JoinRequest {
     pub listen: String,
     /// Whether tasks may run here.
     pub availability: Availability,
+    /// The node enters a forming site of this many managers.
+    pub provisional: Option<u8>,
+    /// Fails at once if the managers are busy.
+    pub tries_once: bool,
 }
 
 /// Join tokens and root CA information.

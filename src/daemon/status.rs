@@ -13,6 +13,7 @@ use skep_logic::manager::Manager;
 use skep_logic::view::View;
 use skep_logic::worker::Worker;
 use skep_model::node::NodeState;
+use skep_model::site::Invitation;
 
 /// The state of a node that is in a swarm.
 #[derive(Clone, Debug, Default)]
@@ -45,6 +46,14 @@ pub struct ProxyStatus {
     pub(crate) applied_ports: Vec<String>,
 }
 
+/// What a node's manager knows about the forming of its site. A worker has the default.
+#[derive(Clone, Debug, Default)]
+pub struct SiteStatus {
+    pub(crate) may_stay: bool,
+    /// Only while the cluster has a leader, and keeps a number of managers.
+    pub(crate) invitation: Option<Invitation>,
+}
+
 /// What this node needs in order to probe the others.
 #[derive(Clone, Debug)]
 pub struct ProbeTargets {
@@ -60,6 +69,20 @@ impl ProxyStatus {
         let ports = worker.applied_ingress_ports().into_iter();
         let applied_ports = ports.map(|key| key.to_string()).collect();
         Self { is_needed: worker.has_peer_routes(), applied_ports }
+    }
+}
+
+impl SiteStatus {
+    /// `token` is the manager token.
+    pub(super) fn new(manager: &Manager, node: NodeId, token: Option<String>) -> Self {
+        let store = manager.store();
+        let invitation = || {
+            manager.raft().leader()?;
+            let cluster = store.cluster().filter(|it| it.managers > 0)?;
+            let forming = cluster.is_forming.then_some(cluster.managers);
+            Some(Invitation { address: store.node(node)?.manager.clone()?, token: token?, forming })
+        };
+        Self { may_stay: manager.may_stay(), invitation: invitation() }
     }
 }
 

@@ -11,6 +11,7 @@
 //! | `net`, `netlink` | task namespaces, veth pairs, nftables rules and the direct path |
 //! | `dataplane`, `floating_ip` | starts the proxy and sends it routes; the ARP socket and the address |
 //! | `peers`, `pki`, `gossip`, `dns` | the RPC transport, certificates, chitchat, and the names of nodes |
+//! | `site` | the encrypted datagrams with which the machines of a site find each other |
 //! | `secrets`, `usage`, `install` | encryption at rest; resource usage; prerequisites, units and upgrades |
 
 #![allow(
@@ -39,4 +40,5 @@ pub mod peers;
 pub mod pki;
 pub mod runtime;
 pub mod secrets;
+pub mod site;
 pub mod usage;

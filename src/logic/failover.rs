@@ -118,6 +118,12 @@ impl Failover {
         self.outages.get(&node).is_some_and(|outage| outage.down)
     }
 
+    /// When the outage of a node that is down began.
+    #[must_use]
+    pub(crate) fn down_since(&self, node: NodeId) -> Option<Time> {
+        self.outages.get(&node).filter(|outage| outage.down).map(|outage| outage.since)
+    }
+
     /// Whether a node is down and its tasks are to be replaced.
     #[must_use]
     pub(crate) fn is_evicted(&self, node: NodeId) -> bool {

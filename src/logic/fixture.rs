@@ -90,6 +90,7 @@ pub(crate) fn node(id: u128) -> Node {
         description: NodeDescription::default(),
         address: String::new(),
         manager: None,
+        successor: None,
     }
 }
 
@@ -114,6 +115,8 @@ pub(crate) fn cluster(task_history_limit: i64) -> Cluster {
         feature_level: 1,
         rebalance: false,
         floating_ip: None,
+        managers: 0,
+        is_forming: false,
         as_written: Default::default(),
     }
 }

@@ -17,7 +17,7 @@
 //! | [`data`], [`images`], [`trust`] | where data is and may be; which node fetches an image; the cluster's CAs |
 //! | [`scheduler`], [`allocator`], [`mesh`], [`command`], … | placement, addresses, routes, and the requests to a manager |
 //! | [`store`], [`view`], [`failure_detector`] | the replicated objects, and the state of nodes |
-//! | [`codec`], [`worker_protocol`], [`volume_record`], … | formats and small rules that need only the model |
+//! | [`site`], [`codec`], [`worker_protocol`], [`volume_record`], … | formats and small rules that need only the model |
 
 #[macro_use]
 extern crate skep_base;
@@ -45,6 +45,7 @@ pub mod restore;
 pub mod restore_state;
 pub mod scheduler;
 pub mod security;
+pub mod site;
 pub mod standby;
 pub mod store;
 mod task_status;

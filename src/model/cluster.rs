@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::ClusterId;
+use skep_base::time::Span;
 
 use super::as_written::AsWritten;
 use super::floating_ip::FloatingIp;
@@ -10,6 +11,15 @@ use super::network::Subnet;
 use super::node::Availability;
 use super::object::Meta;
 use super::service::Labels;
+
+/// The feature level that [`Cluster::managers`] needs.
+pub const MANAGERS_LEVEL: u32 = 13;
+
+/// The highest [`Cluster::managers`]. A higher number is refused.
+pub const KEPT_MANAGERS_MAX: u8 = 9;
+
+/// How long a manager must be down before a new one may take its place.
+pub const REPLACE_AFTER: Span = Span::from_secs(300);
 
 /// The cluster as the store holds it; there is exactly one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +50,13 @@ pub struct Cluster {
     pub as_written: AsWritten,
     #[serde(with = "Since::<6>")]
     pub floating_ip: Option<FloatingIp>,
+    /// The number of managers that the cluster keeps, or 0 if it admits every manager that joins.
+    #[serde(with = "Since::<13>")]
+    pub managers: u8,
+    /// A site has founded the cluster, and its first managers may still leave by themselves. The
+    /// cluster accepts nothing from users until then.
+    #[serde(with = "Since::<13>")]
+    pub is_forming: bool,
 }
 
 /// A fencing token that orders assignments by epoch, then term, then index.
@@ -66,6 +83,9 @@ pub struct ClusterSpec {
     pub as_written: AsWritten,
     #[serde(with = "Since::<6>")]
     pub floating_ip: Option<FloatingIp>,
+    /// As [`Cluster::managers`].
+    #[serde(with = "Since::<13>")]
+    pub managers: u8,
 }
 
 impl Cluster {
@@ -79,6 +99,7 @@ impl Cluster {
             rebalance: *rebalance,
             as_written: as_written.clone(),
             floating_ip: self.floating_ip,
+            managers: self.managers,
         }
     }
 }

@@ -197,7 +197,7 @@ fn platform() -> Platform {
     Platform { os: "linux".to_owned(), arch: "arm".to_owned(), variant: "v7".to_owned() }
 }
 
-fn cluster() -> Cluster {
+pub fn cluster() -> Cluster {
     Cluster {
         id: ClusterId::new(1),
         meta: META,
@@ -210,6 +210,8 @@ fn cluster() -> Cluster {
         feature_level: 3,
         rebalance: true,
         floating_ip: None,
+        managers: 0,
+        is_forming: false,
         as_written: Default::default(),
     }
 }
@@ -238,6 +240,7 @@ pub fn node() -> Node {
         },
         address: "192.168.1.2".to_owned(),
         manager: Some("192.168.1.2:2377".to_owned()),
+        successor: None,
     }
 }
 

@@ -48,6 +48,7 @@ pub mod restore;
 pub mod restore_point;
 pub mod security;
 pub mod service;
+pub mod site;
 pub mod spec_check;
 pub mod standby;
 pub mod status;

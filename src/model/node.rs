@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
-use skep_base::encoding::schema::{Advisory, BASE_LEVEL};
+use skep_base::encoding::schema::{Advisory, BASE_LEVEL, Since};
 use skep_base::id::NodeId;
 
 use super::engine::state::Reachability;
@@ -34,6 +34,9 @@ pub struct Node {
     pub address: String,
     /// The manager's `host:port`, if the node is a Raft voter.
     pub manager: Option<String>,
+    /// The node that has replaced this one as a manager, until this one returns or is removed.
+    #[serde(with = "Since::<13>")]
+    pub successor: Option<NodeId>,
 }
 
 impl Node {
@@ -171,6 +174,10 @@ pub struct NodeDescription {
     /// [`NODE_VOLUMES_MAX`].
     #[serde(with = "Advisory::<11>")]
     pub binds: Vec<NodeVolume>,
+    /// Set while the node is *provisional*: it has entered a forming site of this many managers, and
+    /// leaves by itself if the others do not arrive.
+    #[serde(with = "Advisory::<13>")]
+    pub provisional: Option<u8>,
 }
 
 impl NodeDescription {

@@ -61,6 +61,7 @@ impl Harness {
                 },
                 address: "10.0.0.1".to_owned(),
                 manager: None,
+                successor: None,
             };
             harness.write(vec![Change::Put(Object::Node(Box::new(node)))]);
             harness.nodes.set_state(NodeId::new(id), NodeState::Ready);

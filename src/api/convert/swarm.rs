@@ -29,6 +29,7 @@ pub(crate) fn swarm(cluster: &Cluster, dispatcher: Dispatcher) -> Swarm {
             rebalance: cluster.rebalance.then_some(true),
         },
         floating_ip: cluster.floating_ip.map(|it| it.address.to_string()),
+        managers: (cluster.managers > 0).then_some(cluster.managers.into()),
         ..written_spec(cluster)
     };
     let period = &mut spec.dispatcher.heartbeat_period;

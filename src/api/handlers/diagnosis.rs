@@ -6,7 +6,7 @@ use skep_daemon::engine::Engine;
 use skep_daemon::engine::diagnosis::Diagnosis;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;
-use skep_logic::data::Catalog;
+use skep_logic::data::{Catalog, replacement};
 use skep_logic::project;
 use skep_logic::volume_usage::problems;
 use skep_model::engine::diagnosis::{Member, Membership};
@@ -77,6 +77,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
         members: view.nodes.iter().map(member).collect(),
         service_warnings: details.record_all(problems::lines(&view)),
+        manager_warnings: details.record_all(Catalog::with_view(&view, replacement::problems)),
         standbys: super::standby::all(engine, &view),
         projects: Catalog::with_view(&view, project::notices),
         details,

@@ -52,7 +52,15 @@ pub(super) fn view_for(
         .retain(|it| it.desired != TaskState::Remove && it.standing != ContainerStanding::Moved);
     let description = engine.host_info().description.clone();
     let (meta, spec, address) = <_>::default();
-    let node = view.node.map(|id| Node { id, meta, spec, description, address, manager: None });
+    let node = view.node.map(|id| Node {
+        id,
+        meta,
+        spec,
+        description,
+        address,
+        manager: None,
+        successor: None,
+    });
     view.nodes.extend(node.map(|it| (Arc::new(it), NodeState::Ready)));
     view.networks = engine.containers()?.networks;
     let ids = BTreeSet::from_iter(view.tasks.iter().map(|it| it.service));

@@ -8,7 +8,7 @@ use skep_daemon::handle::SwarmState;
 use skep_daemon::requests::{InitRequest, JoinRequest, LockChange, Tokens, TrustChange};
 use skep_logic::command::Command;
 use skep_logic::command::CommandError;
-use skep_model::cluster::{BootstrapOptions, ClusterSpec};
+use skep_model::cluster::{BootstrapOptions, ClusterSpec, KEPT_MANAGERS_MAX};
 use skep_model::dispatcher::{Dispatcher, HEARTBEAT_MIN, RESOURCE_KIND, RESOURCE_NAME};
 use skep_model::engine::swarm as json;
 use skep_model::network::{Subnet, SubnetError};
@@ -58,6 +58,7 @@ pub(super) fn join(
         advertise: body.advertise_addr,
         listen: body.listen_addr,
         availability,
+        ..JoinRequest::default()
     });
     // Checked afterwards, because a daemon that is starting answers the join only once it has read
     // its state.
@@ -70,7 +71,7 @@ pub(super) fn join(
 }
 
 /// `POST /swarm/update`: rotates join tokens or the root CA, and sets the certificate lifetime,
-/// autolock, labels, task history limit and floating IP.
+/// autolock, labels, task history limit, floating IP and number of managers.
 pub(super) fn update(
     engine: &dyn Engine,
     http_request: &mut ApiRequest<'_>,
@@ -108,6 +109,7 @@ pub(super) fn update(
     spec.rebalance = body.orchestration.rebalance.unwrap_or(spec.rebalance);
     spec.floating_ip =
         super::floating_ip::resolve(engine, &view, cluster, body.floating_ip.as_deref())?;
+    spec.managers = body.managers.map_or(Ok(spec.managers), kept_managers)?;
     // Always run this first. Its version check covers the whole request, including the autolock and
     // certificate changes, so the second of two concurrent updates is rejected.
     engine.command(Command::UpdateCluster { version, spec: Box::new(spec) })?;
@@ -132,6 +134,15 @@ pub(super) fn update(
     engine.view()?;
     engine.unlock_key()?;
     Ok(Reply::warnings(warnings))
+}
+
+fn kept_managers(count: u64) -> Result<u8, ApiError> {
+    u8::try_from(count).ok().filter(|count| *count <= KEPT_MANAGERS_MAX).ok_or_else(|| {
+        ApiError::invalid(format!(
+            "a cluster cannot keep {count} managers: choose 1 to {KEPT_MANAGERS_MAX}, or 0 for no \
+             fixed number"
+        ))
+    })
 }
 
 /// Stores `ForceRotate`. This follows the start of the rotation, so that a client that repeats a
@@ -251,6 +262,11 @@ pub(super) fn init(
             "set the floating IP after init, with 'skep update --floating-ip'",
         ));
     }
+    if body.spec.managers.is_some_and(|count| count > 0) {
+        return Err(ApiError::invalid(
+            "set the number of managers after init, with 'skep update --managers'",
+        ));
+    }
     let (pools, subnet_prefix) = pools(&body)?;
     let cert_lifetime = parse_cert_lifetime(&body.spec.ca_config)?;
     let dispatcher = dispatcher(&body.spec, Dispatcher::default())?;
@@ -267,6 +283,7 @@ pub(super) fn init(
             subnet_prefix,
         },
         force_new_cluster: body.force_new_cluster,
+        provisional: None,
     };
     let node = engine.init(init_request)?;
     if let Some(command) = dispatcher {

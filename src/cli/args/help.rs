@@ -19,6 +19,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
         &[
             "node",
             "join-token",
+            "site-key",
             "leave",
             "upgrade",
             "update",

@@ -83,6 +83,7 @@ pub enum Command {
     Restore(backup::Restore),
     Secret(payload::Secret),
     Service(service::Service),
+    SiteKey(swarm::SiteKey),
     Stack(stack::Stack),
     Swarm(swarm::Swarm),
     System(system::System),

@@ -166,6 +166,23 @@ pub struct UnlockKey {
     pub rotate: bool,
 }
 
+/// Print a site file, with which identical machines form a cluster by themselves
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "site-key")]
+pub struct SiteKey {
+    /// IPv4 address or host name of a machine, where broadcasts do not reach it
+    #[argh(option, arg_name = "list", from_str_fn(skep_model::site::file::parse_address))]
+    pub address: Vec<String>,
+    /// number of machines that form the cluster, all as managers (default 3)
+    #[argh(
+        option,
+        arg_name = "uint",
+        default = "3",
+        from_str_fn(skep_model::site::file::parse_managers)
+    )]
+    pub managers: u8,
+}
+
 /// Update the swarm
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "update")]
@@ -183,6 +200,10 @@ pub struct Update {
     /// unused IPv4 address that one healthy node on its subnet holds at a time, or "none"
     #[argh(option, arg_name = "ip")]
     pub floating_ip: Option<String>,
+    /// number of managers to keep: a new one replaces one that has been down for five minutes (0 for
+    /// no fixed number)
+    #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
+    pub managers: Option<u64>,
     /// number of additional Raft snapshots to retain (stored, but has no effect)
     #[argh(option, arg_name = "uint", from_str_fn(crate::parse::value::uint))]
     pub max_snapshots: Option<u64>,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use skep_model::engine::diagnosis::{KIND_NO_MANAGER, KIND_STORAGE, Warning};
+use skep_model::engine::diagnosis::{KIND_NO_MANAGER, KIND_SITE, KIND_STORAGE, Warning};
 use skep_model::engine::system::Info;
 use skep_model::error_code::ErrorCode;
 use skep_model::host_network::IPV4_CHECK;
@@ -40,12 +40,13 @@ pub(crate) fn check(args: &Check, ctx: &mut Context, hooks: &Hooks) -> Result<()
     }
 }
 
-/// What only the running daemon knows: lost managers, and data that services cannot keep.
+/// What only the running daemon knows: lost managers, its site, and data that services cannot keep.
 fn daemon_results(client: &Client) -> Vec<CheckResult> {
     let response = node_warnings::fetch(client, WARNINGS_TIMEOUT_SECS).unwrap_or_default();
     let result = |warning: Warning| {
         let name = match warning.kind.as_str() {
             KIND_NO_MANAGER => "managers",
+            KIND_SITE => "site",
             KIND_STORAGE if !warning.service.is_empty() => "service data",
             _ => return None,
         };

@@ -25,6 +25,7 @@ pub(crate) mod payload;
 pub(crate) mod prune;
 mod run;
 pub(crate) mod service;
+pub(crate) mod site_key;
 pub(crate) mod stack;
 mod standby;
 pub(crate) mod swarm;

@@ -238,6 +238,9 @@ fn swarm(out: &mut String, swarm: &SwarmInfo) -> fmt::Result {
 
 fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result {
     writeln!(out, "  ClusterID: {}\n  Managers: {}", cluster.id, swarm.managers)?;
+    if let Some(kept) = cluster.spec.managers {
+        writeln!(out, "  Managers To Keep: {kept}")?;
+    }
     writeln!(out, "  Nodes: {}", swarm.nodes)?;
     if cluster.feature_level > 0 {
         writeln!(out, "  Feature Level: {}", cluster.feature_level)?;

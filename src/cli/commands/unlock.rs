@@ -1,6 +1,7 @@
 //! The `unlock`, `unlock-key` and `update` commands: manager autolock and cluster settings.
 
 use argh::ArgsInfo;
+use skep_model::cluster::MANAGERS_LEVEL;
 use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::{Swarm, UnlockKey};
 use skep_model::floating_ip;
@@ -70,6 +71,7 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         cert_expiry,
         dispatcher_heartbeat,
         floating_ip,
+        managers,
         max_snapshots,
         rebalance,
         snapshot_interval,
@@ -83,6 +85,7 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let has_raft_flags = max_snapshots.is_some() || snapshot_interval.is_some();
     if !has_raft_flags
         && floating_ip.is_none()
+        && managers.is_none()
         && numbers.iter().all(|it| it.is_none())
         && switches.iter().all(|it| it.is_none())
     {
@@ -105,6 +108,7 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     spec.raft.snapshot_interval = snapshot_interval.unwrap_or(spec.raft.snapshot_interval);
     spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
     spec.floating_ip = floating_ip.clone().map(|it| if it == "none" { String::new() } else { it });
+    spec.managers = *managers;
     spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
     let locked = spec.encryption_config.auto_lock_managers;
     let sets_floating_ip = spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
@@ -120,6 +124,9 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(
             "the daemon does not support a floating IP: upgrade skep on the managers",
         ));
+    }
+    if managers.is_some_and(|count| count > 0) && swarm.feature_level < MANAGERS_LEVEL {
+        return Err(plain("the daemon does not support --managers: upgrade skep on the managers"));
     }
     Ok(())
 }

@@ -138,6 +138,12 @@ impl Config {
         Ok(())
     }
 
+    /// The place of the site file: beside the configuration file, whether or not that exists.
+    #[must_use]
+    pub fn site_path(&self) -> PathBuf {
+        self.file.as_deref().unwrap_or(Path::new(FILE_DEFAULT)).with_file_name("site")
+    }
+
     /// The HTTP proxy for registries. A proxy in the file replaces all those in the environment.
     pub(crate) fn proxy(&self) -> Option<ProxyConfig> {
         let has_server = self.proxy_variables.iter().any(|(name, _)| *name != "NO_PROXY");

@@ -13,7 +13,7 @@ use skep_logic::image_gc;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::engine::diagnosis::{
     KIND_CLONE, KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_NO_MANAGER,
-    KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_STALLED, Warning,
+    KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_SITE, KIND_STALLED, Warning,
 };
 use skep_model::engine::usage::Usage;
 use skep_model::node::Role;
@@ -204,6 +204,7 @@ impl LocalNode for Handle {
         let clones = self.shared.clones().into_iter().map(|it| Warning::new(KIND_CLONE, it));
         self.storage_warnings()
             .into_iter()
+            .chain(self.shared.site_problem().map(|it| Warning::new(KIND_SITE, it)))
             .chain(outage)
             .chain(clones)
             .chain(network)

@@ -27,7 +27,10 @@ pub(super) struct HostEnvironment<'a> {
 
 impl Environment for HostEnvironment<'_> {
     fn description(&self) -> NodeDescription {
-        node_info::cached_description(&self.host.info.description, &self.host.data_store)
+        NodeDescription {
+            provisional: self.host.provisional.get(),
+            ..node_info::cached_description(&self.host.info.description, &self.host.data_store)
+        }
     }
 
     fn gossip_heartbeats(&self) -> BTreeMap<NodeId, Time> {

@@ -29,7 +29,7 @@ use crate::node_info;
 use crate::requests::{InitRequest, Request, RestoreRequest};
 use crate::security::certificates::parse_trust;
 use crate::security::{authority, autolock};
-use crate::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus};
+use crate::status::{ManagerStatus, NodeStatus, ProbeTargets, ProxyStatus, SiteStatus};
 use crate::storage::identity;
 
 /// What a manager with a full disk last read from the leader. Until its own store has caught up,
@@ -72,6 +72,7 @@ impl EventLoop {
                 reply(&reply_tx, Ok(NodeStatus { has_session, ..NodeStatus::new(local, manager) }));
             }
             Request::ProxyStatus { reply_tx } => reply(&reply_tx, Ok(ProxyStatus::new(local))),
+            Request::SiteStatus { reply_tx } => reply(&reply_tx, Ok(self.site_status(trust))),
             Request::ProbeTargets { reply_tx } => reply(&reply_tx, Ok(self.probe_targets())),
             Request::StandbyStatus { reply_tx } => {
                 reply(&reply_tx, Ok(self.node.standbys().status(self.host.clock.mono())))
@@ -114,6 +115,12 @@ impl EventLoop {
             }
             Request::HostShutdown { reply_tx } => self.shut_down_host(reply_tx),
         }
+    }
+
+    fn site_status(&self, trust: Option<&TrustRecord>) -> SiteStatus {
+        let token = authority::tokens(trust).ok().map(|tokens| tokens.manager);
+        let status = |manager| SiteStatus::new(manager, self.identity.node, token);
+        self.node.manager().map(status).unwrap_or_default()
     }
 
     fn leave(&mut self, force: bool, reply_tx: Responder<()>) {

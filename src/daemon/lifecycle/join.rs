@@ -4,7 +4,7 @@
 //! next start that the node is in a swarm, is written last. A failed join leaves no state behind.
 
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_io::Timer;
 use skep_base::encoding::schema::BASE_LEVEL;
@@ -34,7 +34,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of leader redirects to follow per manager.
 const REDIRECTS_MAX: usize = 4;
 
-/// Retry delay while the managers have no leader.
+/// The shortest retry delay while the managers have no leader or no vacancy. It grows with the wait.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The token and key of a join, reused across retries. If a manager added the node but its response
@@ -98,9 +98,8 @@ impl Host {
             .map_err(|err| RequestError::Host(err.to_string()))?,
         };
         let last_error = Cell::new(String::new());
-        let joining = async {
-            Ok(join_any(&request.managers, &token, key, &peer_request, &last_error).await)
-        };
+        let joining =
+            async { Ok(join_any(request, &token, key, &peer_request, &last_error).await) };
         let timeout = async {
             Timer::after(JOIN_TIMEOUT).await;
             Err(RequestError::Join(format!(
@@ -125,7 +124,9 @@ impl Host {
         let names = request.managers.iter().filter(|it| peers::is_host_name(it));
         let stored =
             StoredJoin { root: token.root.0, names: names.take(MANAGERS_MAX).cloned().collect() };
-        if let Err(failure) = self.persist_join(&node_identity, &issued, &stored) {
+        if let Err(failure) =
+            self.persist_join(&node_identity, &issued, &stored, request.provisional)
+        {
             let result = node_files::remove(&self.data);
             log_err_chain!(warn, result, "cannot remove node credentials after a failed join");
             withdraw(&issued.credentials, &issued.managers).await;
@@ -156,6 +157,7 @@ impl Host {
         node_identity: &Identity,
         issued: &JoinCredentials,
         join: &StoredJoin,
+        provisional: Option<u8>,
     ) -> Result<(), RequestError> {
         self.clear_raft_log().map_err(RequestError::host)?;
         node_files::write_join(&self.data, join).map_err(RequestError::host)?;
@@ -163,19 +165,20 @@ impl Host {
         let gossip = StoredGossip { keys: issued.gossip_keys.clone(), ..StoredGossip::default() };
         node_files::write_gossip(&self.data, &gossip, true).map_err(RequestError::host)?;
         issued.credentials.write(self.data.path(), None).map_err(RequestError::host)?;
-        self.persist_identity(node_identity)
+        self.persist_identity(node_identity, provisional)
     }
 }
 
 /// Tries each manager in turn and follows leader redirects. Retries while there is no leader,
 /// recording the reason in `last_error`. Replaces `key` if its node has been removed.
 async fn join_any(
-    managers: &[String],
+    JoinRequest { managers, tries_once, .. }: &JoinRequest,
     token: &JoinToken,
     key: &mut NodeKey,
     request: &peers::JoinRequest,
     last_error: &Cell<String>,
 ) -> Result<JoinCredentials, RequestError> {
+    let start = Instant::now();
     loop {
         let (mut failed, mut busy, mut retryable) = (None, false, false);
         for manager in managers {
@@ -222,16 +225,16 @@ async fn join_any(
                 }
             }
         }
-        if !busy {
+        if !busy || *tries_once {
             let reason = failed.unwrap_or_default();
-            return Err(if retryable {
+            return Err(if retryable || busy {
                 RequestError::Join(reason)
             } else {
                 RequestError::JoinRefused(reason)
             });
         }
         last_error.set(failed.map_or_else(String::new, |reason| format!(" ({reason})")));
-        Timer::after(BUSY_RETRY_DELAY).await;
+        Timer::after((start.elapsed() / 3).max(BUSY_RETRY_DELAY)).await;
     }
 }
 
@@ -360,7 +363,8 @@ mod tests {
             }
             nodes
         };
-        let managers = [listener.address().unwrap().to_string()];
+        let managers = vec![listener.address().unwrap().to_string()];
+        let request = JoinRequest { managers, ..JoinRequest::default() };
         let token = JoinToken { root: authority.root().digest(), secret: JoinSecret(5) };
         let peer_request = peers::JoinRequest {
             advertise: String::new(),
@@ -368,7 +372,7 @@ mod tests {
             description: Vec::new(),
         };
         let (mut key, last_error) = (new_key().unwrap(), Cell::new(String::new()));
-        let client = join_any(&managers, &token, &mut key, &peer_request, &last_error);
+        let client = join_any(&request, &token, &mut key, &peer_request, &last_error);
         let (nodes, issued) = smol::future::block_on(smol::future::zip(server, client));
         assert_eq!(issued.unwrap().credentials.verified().identity.node, nodes[1]);
         assert_ne!(nodes[0], nodes[1]);

@@ -40,9 +40,9 @@ pub(super) fn restore(
         Identity::new(survivor.id, cluster, advertise, listen).with_listen_option(&options.listen);
 
     host.remove_previous_swarm()?;
-    host.persist_identity(&Identity { leaving: true, ..identity.clone() })?;
+    host.persist_identity(&Identity { leaving: true, ..identity.clone() }, None)?;
     let written = write_state(host, &store, identity.node, &credentials);
-    let written = written.and_then(|vault| host.persist_identity(&identity).map(|()| vault));
+    let written = written.and_then(|vault| host.persist_identity(&identity, None).map(|()| vault));
     if written.is_err()
         && let Err(err) = host.remove_swarm()
     {

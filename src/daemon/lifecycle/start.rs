@@ -200,6 +200,7 @@ fn start_rpc(
         clock: host.clock,
         vault: vault.clone(),
         description,
+        provisional: Arc::clone(&host.provisional),
         advertise: identity.advertise.clone(),
         managers: config.managers.clone(),
         join_names: node_files::read_join(&host.data).map(|it| it.names).unwrap_or_default(),

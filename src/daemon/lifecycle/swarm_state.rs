@@ -81,14 +81,19 @@ impl Host {
         node_files::remove(&self.data).map_err(|err| {
             RequestError::Host(error_chain::with_context("cannot remove an old certificate", &err))
         })?;
-        self.persist_identity(&new_identity)?;
+        self.persist_identity(&new_identity, request.provisional)?;
         Ok(new_identity)
     }
 
-    /// Persists the node's identity.
-    pub(crate) fn persist_identity(&self, new_identity: &Identity) -> Result<(), RequestError> {
+    /// Persists the identity of a node that enters a swarm, and whether it is `provisional`.
+    pub(crate) fn persist_identity(
+        &self,
+        new_identity: &Identity,
+        provisional: Option<u8>,
+    ) -> Result<(), RequestError> {
         self.had_swarm.store(true, Ordering::Relaxed);
-        new_identity.write(self.data.path()).map_err(|err| {
+        let written = self.provisional.set(provisional);
+        written.and_then(|()| new_identity.write(self.data.path())).map_err(|err| {
             RequestError::Host(error_chain::with_context("cannot persist the node identity", &err))
         })
     }
@@ -137,6 +142,7 @@ impl Host {
         node_files::remove(&self.data).or_fatal("cannot remove the certificate")?;
         // Removed last, because without it the node is not in a swarm.
         skep_os::disk::state_file::remove(&Identity::path(self.data.path()))
-            .or_fatal("cannot remove the identity")
+            .or_fatal("cannot remove the identity")?;
+        self.provisional.set(None).or_fatal("cannot remove the record of a provisional node")
     }
 }

@@ -159,8 +159,11 @@ impl Files {
             feature_level: FEATURE_LEVEL,
             timing: Timing::default(),
         };
-        let manager = Manager::new(config, recovered, host.clock.now())
+        let mut manager = Manager::new(config, recovered, host.clock.now())
             .or_fatal("cannot decode the Raft log")?;
+        if let Some(delay) = host.replace_after {
+            manager.set_replace_after(delay);
+        }
         if let Some(problem) = lost_writes.filter(|_| manager.raft().is_sole_voter()) {
             return Err(Remedy::for_log(&host.data, identity.node).refuse(&host.data, problem));
         }

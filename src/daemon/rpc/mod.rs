@@ -67,6 +67,7 @@ pub use self::thread::RpcClient;
 use crate::images::Fetcher;
 use crate::outage::Outage;
 use crate::sink::Sink;
+use crate::storage::provisional::Provisional;
 use crate::storage::stale_images::StaleImages;
 
 /// The epoch of a new cluster. No manager can have an older one.
@@ -84,6 +85,7 @@ struct Shared {
     vault: Vault,
     /// The base of the node description that is sent at the start of a session.
     description: NodeDescription,
+    provisional: Arc<Provisional>,
     /// See [`Registration::instance`].
     instance: u64,
     outage: Arc<Outage>,
@@ -134,6 +136,7 @@ pub(crate) struct RpcConfig {
     /// Persists the credentials.
     pub(crate) vault: Vault,
     pub(crate) description: NodeDescription,
+    pub(crate) provisional: Arc<Provisional>,
     /// The `host:port` that this node advertises.
     pub(crate) advertise: String,
     pub(crate) managers: Vec<ManagerAddress>,
@@ -183,6 +186,7 @@ impl Rpc {
             clock: config.clock,
             vault: config.vault,
             description: config.description,
+            provisional: config.provisional,
             instance: u64::from_le_bytes(*random.first_chunk().unwrap_or(&[1; 8])),
             outage: config.outage,
             join_names: config.join_names,

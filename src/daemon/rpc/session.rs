@@ -62,6 +62,7 @@ const REDIRECTS_MAX: usize = 4;
 fn description(shared: &Shared, level: u32) -> Vec<u8> {
     let mut description = node_info::cached_description(&shared.description, &shared.data_store);
     description.outbound_only = shared.directory.lock().outbound_only;
+    description.provisional = shared.provisional.get();
     shared.directory.lock().sent_description = Some(Arc::new(description.clone()));
     wire::encode_description(&description, level).unwrap_or_default()
 }

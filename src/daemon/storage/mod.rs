@@ -5,6 +5,7 @@ pub(super) mod identity;
 pub(super) mod log_thread;
 pub(super) mod mesh_cache;
 pub(super) mod node_files;
+pub(super) mod provisional;
 pub(super) mod records;
 pub(super) mod stale_images;
 pub(super) mod writer;

@@ -42,6 +42,13 @@ impl Defect {
         }
     }
 
+    /// The defect of the data root of a site's machine. Even a dedicated tmpfs is one, because every
+    /// power cut would make the machine fresh.
+    #[must_use]
+    pub fn of_site_root(path: &Path) -> Option<Self> {
+        Self::of_data_root(path).or_else(|| inspect(path)?.is_in_memory.then_some(Self::InMemory))
+    }
+
     /// The defect of the directory of a volume, of a bind source or of the program.
     pub(crate) fn of_data(path: &Path) -> Option<Self> {
         let found = inspect(path)?;
@@ -78,7 +85,8 @@ impl Defect {
     }
 
     /// The defect of a data root, and how to choose another one.
-    pub(crate) fn with_relocation(self, path: &Path) -> Problem {
+    #[must_use]
+    pub fn with_relocation(self, path: &Path) -> Problem {
         Problem::new(self.describe_data_root(path))
             .mention(
                 "put it on a writable partition, and set \"data-root\" with",

@@ -10,7 +10,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket,
     sockopt,
 };
-use skep_base::collections::BTreeMap;
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::error_code::{CodedError, ErrorCode};
 use skep_model::host_network::is_public;
 use skep_model::network::Subnet;
@@ -66,6 +66,18 @@ pub(crate) fn lan_addresses() -> Vec<(String, IpAddr)> {
     global_addresses(
         InterfaceFlags::IFF_UP | InterfaceFlags::IFF_BROADCAST | InterfaceFlags::IFF_MULTICAST,
     )
+}
+
+/// The broadcast address of each IPv4 LAN that this host is on.
+pub(crate) fn broadcast_addresses() -> BTreeSet<Ipv4Addr> {
+    let lans = lan_addresses();
+    let broadcast = |entry: nix::ifaddrs::InterfaceAddress| {
+        let ip = entry.address?.as_sockaddr_in()?.ip();
+        let hosts = !entry.netmask?.as_sockaddr_in()?.ip();
+        // A /31 or /32 has no broadcast address.
+        (hosts.to_bits() > 1 && lans.iter().any(|(_, lan)| *lan == ip)).then_some(ip | hosts)
+    };
+    own_addresses().filter_map(broadcast).collect()
 }
 
 fn global_addresses(required: InterfaceFlags) -> Vec<(String, IpAddr)> {

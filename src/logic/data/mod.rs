@@ -18,6 +18,7 @@ mod group;
 pub(crate) mod image_volumes;
 pub(crate) mod locate;
 pub(crate) mod moves;
+pub mod replacement;
 mod sources;
 pub mod standby;
 

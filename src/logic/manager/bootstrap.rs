@@ -82,6 +82,9 @@ impl Manager {
             feature_level: self.config.feature_level,
             rebalance: self.bootstrap_options.rebalance,
             floating_ip: None,
+            // The description has this from the disk, so it outlasts a crash during `init`.
+            managers: description.provisional.unwrap_or(0),
+            is_forming: description.provisional.is_some(),
             as_written: Default::default(),
         };
         let spec = NodeSpec {
@@ -99,6 +102,7 @@ impl Manager {
             description,
             address: address.to_owned(),
             manager: Some(advertise.clone()),
+            successor: None,
         };
         let objects = [
             Object::Cluster(Box::new(cluster)),
@@ -123,13 +127,21 @@ impl Manager {
             return Err(CommandError::OutOfSequence);
         }
         let id = ObjectId::Cluster(old.id);
-        let ClusterSpec { labels, task_history_limit, rebalance, as_written, floating_ip } = spec;
+        let ClusterSpec {
+            labels,
+            task_history_limit,
+            rebalance,
+            as_written,
+            floating_ip,
+            managers,
+        } = spec;
         let cluster = Cluster {
             labels,
             task_history_limit,
             rebalance,
             as_written,
             floating_ip,
+            managers,
             ..old.as_ref().clone()
         };
         self.put(request, Precondition::Version(id, version), Object::Cluster(Box::new(cluster)))

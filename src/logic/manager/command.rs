@@ -95,6 +95,7 @@ impl Manager {
         command: Command,
         out: &mut Vec<Output>,
     ) -> CommandOutcome {
+        self.check_formed(&command)?;
         match command {
             Command::CreateService { spec } => self.create_service(request, *spec),
             Command::UpdateService { id, version, spec } => {
@@ -140,6 +141,26 @@ impl Manager {
             Command::Replica(command) => self.change_replica(request, command),
             Command::Read => Ok(None),
         }
+    }
+
+    /// Refuses the user's objects and settings while the cluster's managers may leave by themselves.
+    fn check_formed(&self, command: &Command) -> Result<(), CommandError> {
+        use Command::{CreateConfig, CreateNetwork, CreateSecret, CreateService, UpdateCluster};
+        let Some(cluster) = self.leader.planned.cluster().filter(|it| it.is_forming) else {
+            return Ok(());
+        };
+        if !matches!(
+            command,
+            CreateService { .. }
+                | CreateSecret(_)
+                | CreateConfig(_)
+                | CreateNetwork(_)
+                | UpdateCluster { .. }
+        ) {
+            return Ok(());
+        }
+        let cause = format!("the site is still forming, and needs {} managers", cluster.managers);
+        Err(CommandError::Busy(Problem::new(cause).run("try again, or see", "skep node ls")))
     }
 
     /// Starts a linearizable read, which completes once a quorum confirms that this manager is up

@@ -4,8 +4,6 @@
 
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::{Now, Span, Time};
-use skep_model::entry::Change;
-use skep_model::object::ObjectId;
 
 use super::{LeaderState, Manager};
 use crate::orchestrator::{self, RestartChain, Transaction};
@@ -45,8 +43,7 @@ impl Manager {
             orchestrator::orphan_all(&mut tx, node);
             let mut changes = tx.into_changes();
             if self.has_never_connected(node) {
-                changes.extend(self.revoke_certificate(node));
-                changes.push(Change::Remove(ObjectId::Node(node)));
+                changes.extend(self.removal_of(node));
             }
             let leader = &self.leader;
             let services: Vec<ServiceId> =
@@ -64,6 +61,8 @@ impl Manager {
         }
         self.raise_level(now);
         self.write_descriptions(now);
+        self.end_forming(now);
+        self.retire_replaced_nodes(now);
         self.settle_restore(now);
         if self.leader.checks_absent_nodes {
             self.record_absent_nodes(now);

@@ -47,8 +47,12 @@ impl Manager {
         let surplus = || all.difference(&desired);
         let own_removal = || surplus().next().filter(|_| self.is_demotion_committed());
         let remove = surplus().find(|id| **id != me).or_else(own_removal);
-        let change = promote
-            .map(|id| MemberChange::Promote(*id))
+        // A replaced manager gives up its vote before its successor gets one.
+        let is_replaced = |id: &&NodeId| {
+            **id != me && self.leader.planned.node(**id).is_some_and(|it| it.successor.is_some())
+        };
+        let change = (surplus().find(is_replaced).map(|id| MemberChange::Remove(*id)))
+            .or_else(|| promote.map(|id| MemberChange::Promote(*id)))
             .or_else(|| add.map(|id| MemberChange::Add(*id)))
             .or_else(|| remove.map(|id| MemberChange::Remove(*id)));
         let Some(change) = change else { return };

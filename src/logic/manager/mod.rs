@@ -34,6 +34,7 @@ mod payloads;
 mod projects;
 mod raft_outputs;
 mod recover;
+mod replacement;
 mod replicas;
 mod report;
 mod restore;
@@ -128,6 +129,8 @@ pub struct Manager {
     halted: bool,
     /// The end of the wait in [`standby_wait`], unless that is over.
     standby_deadline: Option<Time>,
+    /// A shorter wait before a manager is replaced.
+    replace_after: Option<Span>,
     /// Outputs produced during recovery, emitted by the first step.
     pending: Vec<Output>,
     leadership: Leadership,
@@ -191,6 +194,9 @@ struct LeaderState {
     restore_deadline: Option<Time>,
     /// When to reconcile Raft membership with node roles.
     reconcile_members_at: Option<Time>,
+    /// The index of `planned` at which the replaced nodes had nothing to do. A change of a node's
+    /// state clears it.
+    replacements_checked_at: Option<u64>,
     /// Learners that have caught up.
     caught_up: BTreeSet<NodeId>,
 }

@@ -26,6 +26,7 @@ impl Manager {
     /// Adds a node that joined, or updates the address of an existing one.
     pub(super) fn add_node(&mut self, request: Request, new: NewNode) -> CommandOutcome {
         let NewNode { id, description, role, address, manager } = new;
+        let mut changes = Vec::new();
         let (condition, node) = match self.leader.planned.node(id) {
             // Preserve the existing spec.
             Some(old) => {
@@ -38,12 +39,16 @@ impl Manager {
                 let availability = Availability::Active;
                 let spec = NodeSpec { role, availability, ..NodeSpec::default() };
                 let meta = Meta::default();
-                let node = Node { id, meta, spec, description, address, manager };
+                let mut node =
+                    Node { id, meta, spec, description, address, manager, successor: None };
+                if role == Role::Manager {
+                    changes = self.make_room(request.now, &mut node)?;
+                }
                 (Precondition::Absent(ObjectId::Node(id)), node)
             }
         };
-        let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_request(request, vec![condition], vec![put])?;
+        changes.insert(0, Change::Put(Object::Node(Box::new(node))));
+        self.write_request(request, vec![condition], changes)?;
         Ok(None)
     }
 
@@ -60,8 +65,7 @@ impl Manager {
             return Err(CommandError::OutOfSequence);
         }
         if old.spec.role == Role::Manager && spec.role == Role::Worker {
-            let managers = self.leader.planned.nodes().filter(|it| it.spec.role == Role::Manager);
-            if managers.count() <= 1 {
+            if self.leader.planned.managers().count() <= 1 {
                 return Err(CommandError::Precondition(LAST_MANAGER.into()));
             }
             if !self.has_quorum_without(request.now, id) {
@@ -86,6 +90,8 @@ impl Manager {
         }
         let mut node = old.as_ref().clone();
         node.spec = spec;
+        // The user wants this manager back, so the leader must not remove it.
+        node.successor = node.successor.filter(|_| !is_promotion);
         let current = Precondition::Version(ObjectId::Node(id), version);
         let put = Change::Put(Object::Node(Box::new(node)));
         self.write_request(request, vec![current], vec![put])?;
@@ -117,9 +123,7 @@ impl Manager {
             ).into()));
         }
         let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
-        let mut changes: Vec<Change> = self.revoke_certificate(id).into_iter().collect();
-        changes.push(Change::Remove(ObjectId::Node(id)));
-        self.write_request(request, vec![current], changes)?;
+        self.write_request(request, vec![current], self.removal_of(id))?;
         // Orphan its tasks. If this write is lost, reconciling the services repeats it.
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
@@ -132,10 +136,18 @@ impl Manager {
         Ok(None)
     }
 
+    /// The changes that remove a node.
+    pub(super) fn removal_of(&self, id: NodeId) -> Vec<Change> {
+        self.revoke_certificate(id)
+            .into_iter()
+            .chain([Change::Remove(ObjectId::Node(id))])
+            .collect()
+    }
+
     /// The change that revokes a node's certificate. It shares an entry with the removal, so that a
     /// leader change cannot lose it. `None` if the trust resource is missing or from a newer
     /// release, in which case this manager issues no certificates.
-    pub(super) fn revoke_certificate(&self, id: NodeId) -> Option<Change> {
+    fn revoke_certificate(&self, id: NodeId) -> Option<Change> {
         let old = self.leader.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
         let mut trust = ClusterTrust::decode(&old.payload).ok()?;
         trust.revoke(id);

@@ -108,6 +108,7 @@ impl Manager {
             urgent_ticket: None,
             last_disk_error: String::new(),
             halted: false,
+            replace_after: None,
             standby_deadline: Some(now.mono + super::standby_wait::STANDBY_WAIT_MAX),
             leadership: Leadership::Follower,
             leader: LeaderState::default(),

@@ -213,6 +213,7 @@ impl Manager {
     pub(super) fn node_changed(&mut self, id: NodeId) {
         let leader = &mut self.leader;
         leader.reconcile_members_at = Some(Time(0));
+        leader.replacements_checked_at = None;
         leader.dirty.extend(orchestrator::affected_services(&leader.planned, id));
         // The leases on a holder depend on the other nodes' number, roles and feature levels.
         for standby in

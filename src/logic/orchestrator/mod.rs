@@ -41,7 +41,7 @@ pub(crate) use self::nodes::{
 };
 pub(crate) use self::reaper::limit as history_limit;
 pub(crate) use self::schedule::job_status;
-pub(crate) use self::standby::execute as execute_standby_command;
+pub(crate) use self::standby::{drop_standbys_on, execute as execute_standby_command};
 pub use self::transaction::Transaction;
 use self::update::Progress;
 pub(crate) use self::volumes::{

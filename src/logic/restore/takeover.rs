@@ -75,6 +75,7 @@ pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Res
         description: schema::downgraded(description, level).unwrap_or_else(|| description.clone()),
         address: host_of(&survivor.address).to_owned(),
         manager: Some(survivor.address.clone()),
+        successor: None,
     };
     rebuild(store, &cluster, manager, now).map_err(|error| error.to_string())?;
     if survivor.state.is_none() {

@@ -28,7 +28,7 @@ use skep_model::cluster::Cluster;
 use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::network::Network;
-use skep_model::node::Node;
+use skep_model::node::{Node, Role};
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;
 use skep_model::payload::{Config, Secret};
@@ -149,6 +149,11 @@ impl Store {
     /// All nodes in id order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.values()
+    }
+
+    /// The nodes with the manager role, whether or not they vote yet.
+    pub fn managers(&self) -> impl Iterator<Item = &Node> {
+        self.nodes().map(AsRef::as_ref).filter(|node| node.spec.role == Role::Manager)
     }
 
     #[must_use]

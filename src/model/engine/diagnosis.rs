@@ -17,6 +17,8 @@ pub const KIND_STORAGE: &str = "storage";
 pub const KIND_NO_MANAGER: &str = "no-manager";
 /// [`Warning::kind`]: two machines use one node's identity. Only the leader has this warning.
 pub const KIND_CLONE: &str = "clone";
+/// [`Warning::kind`]: the node cannot use its site file, or waits for other machines of its site.
+pub const KIND_SITE: &str = "site";
 /// [`Warning::kind`]: the kernel ignores memory limits. It matters only to services that have one.
 pub const KIND_MEMORY_LIMIT: &str = "memory-limit";
 /// [`Warning::kind`]: a kill switch blocks the members of a service that has never had a tunnel.
@@ -71,6 +73,8 @@ engine! {
         omit {
             /// Why services are held or cannot use their data, with the remedies.
             service_warnings: Vec<String>,
+            /// Why the cluster lacks a manager that it keeps, or still has a replaced one.
+            manager_warnings: Vec<String>,
             standbys: Vec<super::standby::Standby>,
             projects: Vec<super::project::ProjectNotice>,
             details: Details,

@@ -53,6 +53,9 @@ engine! {
             /// skep's extension: the floating IP. An update without it keeps the address, and an
             /// empty string removes it.
             floating_ip: Option<String> = "FloatingIP",
+            /// skep's extension: the number of managers that the cluster keeps. An update without
+            /// it keeps the number, and 0 removes it.
+            managers: Option<u64>,
         }
         always { task_defaults: TaskDefaults, encryption_config: EncryptionConfig }
     }

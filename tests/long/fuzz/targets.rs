@@ -52,6 +52,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("manifest", manifest),
     ("message", skep_cli::fuzz_message),
     ("rpc", rpc),
+    ("site", skep_host::site::fuzz::site),
     ("tar", tar),
     ("template", templates),
     ("transfer", transfer),

@@ -27,6 +27,10 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         nodes.iter().filter_map(|node| Some((node, node.report.as_ref().ok()?))).collect();
     quorum(&mut findings, cluster, nodes);
     availability(&mut findings, cluster, nodes);
+    // Without a quorum, the states of the nodes are unknown.
+    for text in cluster.manager_warnings.iter().filter(|_| cluster.has_quorum) {
+        findings.add_reported("managers", Failed, "", &cluster.details.of(text));
+    }
     versions(&mut findings, cluster, nodes);
     if !responders.is_empty() {
         ports::evaluate(&mut findings, &responders);

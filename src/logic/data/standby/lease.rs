@@ -1,5 +1,6 @@
 //! Decides whether data can fail over automatically, and chooses the leases of its tasks.
 
+use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_model::label;
 use skep_model::lease::{EXTENDED_LEVEL, Lease};
@@ -16,14 +17,15 @@ pub fn failover_obstacle(
     nodes: &mut dyn Iterator<Item = &Node>,
     holder: Option<NodeId>,
 ) -> Option<Problem> {
-    let (mut count, mut managers, mut surviving) = (0, 0, 0);
-    for node in nodes {
-        let is_manager = node.spec.role == Role::Manager;
-        count += 1;
-        managers += usize::from(is_manager);
-        surviving += usize::from(is_manager && Some(node.id) != holder);
-    }
-    if count < 3 {
+    let nodes = Vec::from_iter(nodes);
+    // The successor of a replaced manager counts even if it has withdrawn, as the dead one did. Its
+    // failure would otherwise change the leases, which restarts tasks.
+    let seat =
+        |node: &&Node| (node.spec.role == Role::Manager).then_some(node.id).or(node.successor);
+    let seats = BTreeSet::from_iter(nodes.iter().filter_map(seat));
+    let own_seat = nodes.iter().find(|it| Some(it.id) == holder && it.spec.role == Role::Manager);
+    let (managers, surviving) = (seats.len(), seats.len() - usize::from(own_seat.is_some()));
+    if nodes.len() < 3 {
         return Some(
             Problem::new("two nodes never fail over by themselves")
                 .mention("add a third manager, or remove the option and run", "skep takeover")

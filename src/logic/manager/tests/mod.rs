@@ -32,6 +32,7 @@ mod networks;
 mod older_store;
 mod problems;
 mod projects;
+mod replacement;
 mod standby;
 mod standby_destination;
 mod standby_images;

@@ -16,8 +16,8 @@ use skep_base::id::{
 };
 use skep_base::time::{Span, Wall};
 use skep_model::as_written::AsWritten;
-use skep_model::cluster::ClusterSpec;
 use skep_model::cluster::Fence;
+use skep_model::cluster::{Cluster, ClusterSpec};
 use skep_model::container::{ContainerStanding, ReplicaCommand};
 use skep_model::data_name::DataName;
 use skep_model::fixture as sample;
@@ -113,6 +113,7 @@ fn commands() -> Vec<Command> {
         task_history_limit: -1,
         rebalance: true,
         floating_ip: None,
+        managers: 0,
         as_written: Default::default(),
     };
     let network = NetworkSpec {
@@ -747,4 +748,16 @@ fn level_12_messages() {
     });
     assert_eq!(cancel, plain, "an older leader gets no kind");
     expect_file!["../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_13_messages() {
+    let mut golden = Golden::new(13);
+    let cluster = Cluster { managers: 3, is_forming: true, ..sample::cluster() };
+    golden.add_command(Command::UpdateCluster { version: 300, spec: Box::new(cluster.spec()) });
+    let mut node = Node { successor: Some(NodeId::new(9)), ..sample::node() };
+    node.description.provisional = Some(3);
+    let objects = vec![Object::Cluster(Box::new(cluster)), Object::Node(Box::new(node))];
+    golden.add("site", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../tests/data/wire/messages-level-13.txt"].assert_eq(&golden.text);
 }

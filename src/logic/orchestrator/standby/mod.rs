@@ -134,3 +134,11 @@ fn lease_for(tx: &Transaction<'_>, task: &Task) -> Option<Lease> {
 fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {
     tx.data.standbys().iter().filter(|it| uses(tx.service_of(task), task, it))
 }
+
+/// Forgets the standbys on a node that is being removed.
+pub(crate) fn drop_standbys_on(tx: &mut Transaction<'_>, node: NodeId) {
+    let on_node = tx.data.standbys().iter().filter(|it| it.node == node);
+    for id in Vec::from_iter(on_node.map(|it| it.id)) {
+        tx.set_standby(id, None);
+    }
+}

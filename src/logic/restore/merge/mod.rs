@@ -588,7 +588,7 @@ fn claimed_data(spec: &ServiceSpec, task: &Task) -> Vec<DataName> {
 
 fn worker(id: NodeId, address: String, description: NodeDescription) -> Node {
     let (meta, spec) = (Meta::default(), NodeSpec::default());
-    Node { id, meta, spec, description, address, manager: None }
+    Node { id, meta, spec, description, address, manager: None, successor: None }
 }
 
 /// The mode of a service that has this task and this many slots.
