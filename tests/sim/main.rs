@@ -27,6 +27,7 @@ mod queue;
 mod raft_alone;
 mod random;
 mod runner;
+mod site;
 mod swarm;
 mod trace;
 
@@ -35,6 +36,9 @@ const RAFT_SEEDS: u64 = 40;
 
 /// Default number of seeds for each swarm scenario, besides its recorded fault plans.
 const SWARM_SEEDS: u64 = 6;
+
+/// Default number of seeds for the forming of a site, of which each takes milliseconds.
+const SITE_SEEDS: u64 = 1_000;
 
 /// A seed with rebalancing takes five times as long.
 const REBALANCE_SEEDS: u64 = 2;
@@ -83,6 +87,10 @@ const TESTS: &[Test] = &[
         use swarm::standbys::age::{REQUIRED_EVENTS, run};
         runner::run_seeds_with_events("swarm_standby_age", SWARM_SEEDS, run, REQUIRED_EVENTS)
     }),
+    ("swarm_replacement", || {
+        use swarm::standbys::replacement::{REQUIRED_EVENTS, run};
+        runner::run_seeds_with_events("swarm_replacement", SWARM_SEEDS, run, REQUIRED_EVENTS)
+    }),
     ("swarm_accidents", || {
         let (run, required) = (swarm::run_with_accidents, swarm::accidents::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_accidents", SWARM_SEEDS, run, required)
@@ -108,6 +116,9 @@ const TESTS: &[Test] = &[
         runner::run_seeds("swarm_slow_election", SWARM_SEEDS, swarm::jitter::run_slow_election)
     }),
     ("swarm_fail_points", swarm::fail_points::run_all),
+    ("site_forming", || {
+        runner::run_seeds_with_events("site_forming", SITE_SEEDS, site::run, site::REQUIRED_EVENTS)
+    }),
     ("raft_determinism", || runner::check_determinism("raft_determinism", raft_alone::run)),
     ("raft_alone", || runner::run_seeds("raft_alone", RAFT_SEEDS, raft_alone::run)),
     ("raft_churn", || {

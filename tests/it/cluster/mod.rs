@@ -63,6 +63,7 @@ mod recovery;
 mod secrets;
 mod setup_warnings;
 mod shutdown;
+mod site;
 mod standby;
 mod standby_age;
 mod standby_hint;

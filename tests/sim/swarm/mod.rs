@@ -272,6 +272,8 @@ struct Scenario {
     cloud: bool,
     /// The only faults are those of [`standbys::alone`] or [`standbys::age`].
     two_managers: bool,
+    /// The only faults are those of [`standbys::replacement`].
+    replacement: bool,
     /// The workers are outbound-only, and the heartbeat period is long.
     metered: bool,
 }
@@ -349,6 +351,8 @@ impl Scenario {
         let workers = usize::try_from(rng.below(4)).unwrap();
         if self.two_managers {
             (2, 0)
+        } else if self.replacement {
+            (4, 0)
         } else if self.accidents || self.standbys || self.metered {
             (managers.min(3), workers.max(2))
         } else if self.jitter {
@@ -421,7 +425,7 @@ impl World {
             running: RunningContainers::default(),
             plan,
             counts: Counts::new(),
-            faults_enabled: !(scenario.outages || scenario.two_managers),
+            faults_enabled: !(scenario.outages || scenario.two_managers || scenario.replacement),
             fault_phase: to,
             last_partition_id: 0,
             connections: BTreeMap::new(),
@@ -588,6 +592,7 @@ impl World {
         self.track_published_moves();
         self.track_standbys();
         self.track_releases();
+        self.check_replacement(machine);
     }
 
     /// Records which nodes were unstable when an entry was first written, since the leader decided

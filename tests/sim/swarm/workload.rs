@@ -51,7 +51,7 @@ impl World {
         if let Some(command) = self.script.pop_front() {
             return Some(command);
         }
-        if self.scenario.two_managers {
+        if self.scenario.two_managers || self.scenario.replacement {
             return None;
         } else if self.scenario.outages {
             return self.outage_command().filter(|_| client == 0);

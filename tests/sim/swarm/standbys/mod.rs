@@ -4,7 +4,7 @@
 //! coordinator's operations to the [`hosts`], and [`invariants`] follows the data. [`leases`]
 //! checks that short outages stop no task. [`planned`] covers switchovers and shutdowns.
 //! [`rollback`] makes publications fail.
-//! [`alone`] and [`age`] are scenarios of their own, with two managers.
+//! [`alone`] and [`age`] are scenarios of their own, with two managers, and so is [`replacement`].
 
 pub(crate) mod age;
 pub(crate) mod alone;
@@ -13,6 +13,7 @@ mod invariants;
 mod leases;
 pub(super) mod operations;
 mod planned;
+pub(crate) mod replacement;
 mod rollback;
 mod user;
 
@@ -76,6 +77,8 @@ pub(super) struct Standbys {
     groups: [invariants::Group; GROUPS.len()],
     leases: leases::Leases,
     switchovers: rollback::Switchovers,
+    /// The nodes that the store had at the last check of [`replacement`].
+    nodes: Vec<NodeId>,
     /// The longest pause or stall of a round, if the disks are slow.
     stall_millis_max: Option<u64>,
     last_round_start: Time,
