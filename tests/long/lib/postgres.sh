@@ -55,6 +55,8 @@ SCRIPT
   load_image "$root.tar"
 }
 
+postmaster_pid() { pgrep -of '^postgres -c'; }
+
 has_grown() { [ "$(wc -l <"$shared/acknowledged")" -gt "$1" ]; }
 
 read_tokens() {

@@ -6,14 +6,18 @@
 /usr/bin/python3 -c 'import fusepy' 2>/dev/null || apt_get python3-fusepy
 need_packages strip:binutils
 
+# Creates $swarm_dir/card-files, the contents of each new card. A script may add files to it.
+card_files_create() {
+  local files=$swarm_dir/card-files
+  mkdir -p "$files"/{bin,home}
+  strip -o "$files/bin/skep" "$swarm_binary"
+  cp "$(command -v runc)" "$files/bin"
+}
+
 # Creates a card with the profile `fast`.   usage: card_create NODE
 card_create() {
   local dir=$swarm_dir/$1 files=$swarm_dir/card-files card=$swarm_dir/card$1
-  if [ ! -e "$files" ]; then
-    mkdir -p "$files"/{bin,home}
-    strip -o "$files/bin/skep" "$swarm_binary"
-    cp "$(command -v runc)" "$files/bin"
-  fi
+  [ -e "$files" ] || card_files_create
   mkdir -p "$card/fuse"
   truncate -s "${CARD_SIZE:-2G}" "$card/image"
   mkfs.ext4 -q -b 4096 -m 0 -E lazy_itable_init=0 -d "$files" "$card/image"
@@ -53,6 +57,12 @@ card_reset_dirty_limit() {
 card_remove() {
   wait_for "the card of pi$1 to be unmounted" disk_is_detached "$1"
   wait_for "the FUSE server of pi$1 to be unmounted" umount "$swarm_dir/card$1/fuse"
+}
+
+# Deletes the card of a board that is off, so that card_create can give the board a new one.
+card_destroy() {
+  card_remove "$1"
+  rm -r "$swarm_dir/card$1" "$swarm_dir/$1/disk"
 }
 
 # Print the bytes that the block layer has read from a card, or written to it, since the board's boot.

@@ -3,7 +3,6 @@
 # five times. No failover could begin that early, so the database must never stop.
 . tests/long/lib/standby.sh
 
-postmaster_pid() { pgrep -of '^postgres -c'; }
 has_restarted() { [ "$(postmaster_pid || echo "$1")" != "$1" ]; }
 
 deploy_databases
