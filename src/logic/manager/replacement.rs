@@ -57,7 +57,7 @@ impl Manager {
         let orphans = store.nodes().filter(|node| node.successor.is_some_and(is_gone));
         let mut changes = Vec::new();
         for old in replaced.into_iter().chain(orphans.map(AsRef::as_ref)) {
-            log::warn!("node {} replaces manager {}", new.display_name(), old.display_name());
+            log::warn!("node {} replaces manager {} ({})", new.id, old.display_name(), old.id);
             new.spec.labels.extend(old.spec.labels.clone());
             let mut old = Node { successor: Some(new.id), ..old.clone() };
             old.spec.role = Role::Worker;

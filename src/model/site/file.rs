@@ -107,7 +107,7 @@ impl SiteFile {
 
     fn add(&mut self, setting: &str) -> Result<(), String> {
         let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
-        let value = value.trim();
+        let value = value.trim().trim_matches('"');
         match name.trim() {
             "managers" if self.managers != 0 => return Err("'managers' is repeated".to_owned()),
             "managers" => self.managers = parse_managers(value)?,
@@ -164,7 +164,8 @@ mod tests {
         expect_file!["../../../tests/data/wire/site-file-level-13.txt"].assert_eq(&text);
         let windows = format!("\u{feff}{}", text.replace('\n', " \r\n"));
         let utf16 = Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes));
-        for bytes in [text.as_bytes(), text.trim().as_bytes(), windows.as_bytes(), &utf16] {
+        let quoted = text.replace("= 3", "= \"3\"");
+        for bytes in [text.trim().as_bytes(), quoted.as_bytes(), windows.as_bytes(), &utf16] {
             assert_eq!(SiteFile::parse(bytes), Ok(sample()));
         }
     }
