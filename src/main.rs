@@ -95,6 +95,7 @@ fn main() -> ExitCode {
             let hooks = Hooks {
                 configured_data_root,
                 start_daemon,
+                enable_daemon,
                 check_addresses,
                 check_host,
                 upgrade,
@@ -174,6 +175,17 @@ fn daemon_args(data_root: &Path) -> Vec<String> {
 }
 
 fn start_daemon(options: &StartOptions) -> Result<(), String> {
+    let (options, data_root) = daemon_options(options)?;
+    start::start_daemon(&options, &data_root).map_err(|err| error_chain::format(&err))
+}
+
+fn enable_daemon(options: &StartOptions) -> Result<(), String> {
+    let (options, data_root) = daemon_options(options)?;
+    start::enable_daemon(&options, &data_root).map_err(|err| error_chain::format(&err))
+}
+
+/// The options of a new daemon, and the data root that it will use.
+fn daemon_options(options: &StartOptions) -> Result<(DaemonOptions, PathBuf), String> {
     let exe = std::env::current_exe()
         .map_err(|err| format!("cannot find the current executable: {err}"))?;
     let options = DaemonOptions {
@@ -184,7 +196,7 @@ fn start_daemon(options: &StartOptions) -> Result<(), String> {
         exec_root: options.exec_root.clone(),
     };
     let data_root = options.data_root.clone().map_or_else(configured_data_root, Ok)?;
-    start::start_daemon(&options, &data_root).map_err(|err| error_chain::format(&err))
+    Ok((options, data_root))
 }
 
 /// `advertise` is `None` for a join, where the addresses may only become available later.

@@ -16,6 +16,17 @@ goes_on() {
   curl -sf http://127.0.0.1/ >/dev/null || die "no answer after $2"
 }
 
+# SYSTEMD_OFFLINE makes systemctl behave as in the chroot of an image that is being built.
+enable_in_image() {
+  install skep /usr/local/bin/skep
+  SYSTEMD_OFFLINE=1 skep system enable || die "skep system enable"
+  [ ! -e /var/lib/skep ] || die "system enable wrote a data root into the image"
+  systemctl daemon-reload
+  systemctl is-enabled -q skep || die "system enable did not enable the unit"
+  systemctl start skep && skep info >/dev/null || die "the enabled unit does not start"
+  skep uninstall --force || die "skep uninstall after system enable"
+}
+
 inside() {
   local before daemon said
   export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root
@@ -83,6 +94,7 @@ open(sys.argv[1], "w").write(text + line + "%08x\n" % zlib.crc32(text.encode()))
 
   rm -r /etc/systemd/system/skep.service.d
   skep uninstall --force || die "skep uninstall"
+  enable_in_image
   said=$(find /usr/local/bin /run /etc/systemd /var/lib/skep -mindepth 1 -path '*skep*')
   [ -z "$said" ] || die "this is left: $said"
   ! pgrep -af 'skep (daemon|proxy|shim)|hello$' || die "these processes are left"

@@ -12,6 +12,8 @@ pub struct Hooks {
     pub configured_data_root: fn() -> Result<PathBuf, String>,
     /// Starts a daemon and waits until it responds.
     pub start_daemon: fn(&StartOptions) -> Result<(), String>,
+    /// Makes systemd start a daemon at every boot.
+    pub enable_daemon: fn(&StartOptions) -> Result<(), String>,
     /// Validates the advertise address (`None` for a join) and the listen address. Each is empty if
     /// not given.
     pub check_addresses: fn(Option<&str>, &str) -> Result<(), CodedError>,

@@ -14,6 +14,7 @@ pub(super) fn check(command: &Command, host: Option<&str>) -> Result<(), CliErro
         Command::Check(check) if !check.cluster => "check",
         Command::Daemon(_) => "daemon",
         Command::Demo(_) => "demo",
+        Command::System(System { command: SystemCommand::Enable(_) }) => "system enable",
         Command::Uninstall(_) => "uninstall",
         Command::Upgrade(upgrade) if upgrade.file.is_some() && !upgrade.cluster => "upgrade FILE",
         Command::System(System { command: SystemCommand::Shutdown(it) }) if it.if_stopping => {

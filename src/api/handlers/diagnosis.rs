@@ -77,6 +77,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
         members: view.nodes.iter().map(member).collect(),
         service_warnings: details.record_all(problems::lines(&view)),
+        replaces_managers: view.cluster.as_ref().is_some_and(|cluster| cluster.managers > 0),
         manager_warnings: details.record_all(Catalog::with_view(&view, replacement::problems)),
         standbys: super::standby::all(engine, &view),
         projects: Catalog::with_view(&view, project::notices),

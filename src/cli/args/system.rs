@@ -31,6 +31,7 @@ command_group! {
     System = "system", SystemCommand {
         Df(Df),
         DialStdio(DialStdio),
+        Enable(Enable),
         Events(Events),
         Info(Info),
         Prune(Prune),
@@ -90,6 +91,11 @@ pub struct Prune {
     #[argh(switch)]
     pub volumes: bool,
 }
+
+/// Make systemd start the daemon at every boot, without starting it now
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "enable")]
+pub struct Enable {}
 
 /// Stop this node's containers and reschedule their tasks before the host shuts down
 #[derive(Debug, FromArgs, ArgsInfo)]

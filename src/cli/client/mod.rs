@@ -170,6 +170,11 @@ impl Client {
         json::decode(&text)
     }
 
+    /// The daemon's address, as in `-H`.
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+
     /// The daemon's host name and swarm membership. Omits the node's warnings, which are slow to collect.
     pub(crate) fn brief_info(&self) -> Result<Info, CliError> {
         self.get("/info?skipNodeWarnings=1")

@@ -11,13 +11,14 @@ use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::Swarm;
 use skep_model::engine::system::{Info, SwarmInfo, SystemVersion};
 use skep_model::lease::format_span;
+use skep_model::problem::Problem;
 
 use super::{dial_stdio, disk_usage, events, prune};
 use crate::args::system::{Info as InfoArgs, Shutdown, SystemCommand, Version};
 use crate::client::API_VERSION;
 use crate::context::{Context, Rendered};
-use crate::error::CliError;
-use crate::hooks::Hooks;
+use crate::error::{CliError, plain};
+use crate::hooks::{Hooks, StartOptions};
 use crate::json;
 use crate::output::template::Template;
 use crate::text::capitalize;
@@ -31,6 +32,7 @@ pub(crate) fn run(
     match command {
         SystemCommand::Df(args) => disk_usage::run(&args, ctx),
         SystemCommand::DialStdio(_) => dial_stdio::run(ctx),
+        SystemCommand::Enable(_) => enable(ctx, hooks),
         SystemCommand::Events(args) => events::run(&args, ctx),
         SystemCommand::Info(args) => info(&args, ctx),
         SystemCommand::Prune(args) => prune::run(&args, ctx),
@@ -65,6 +67,18 @@ pub(crate) fn version(args: &Version, ctx: &mut Context) -> Result<(), CliError>
         ctx.print(&out)?;
     }
     Ok(())
+}
+
+/// Installs the units that `init` and `join` would, for a machine that runs neither.
+fn enable(ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+    let host = ctx.client.host().to_owned();
+    (hooks.enable_daemon)(&StartOptions { host, data_root: None, exec_root: None }).map_err(
+        |reason| {
+            let problem = Problem::new(format!("cannot enable the skep daemon: {reason}"));
+            plain(problem.run("this needs root and systemd; otherwise see", "skep help install"))
+        },
+    )?;
+    ctx.print_error("The daemon starts at every boot. To start it now, run: systemctl start skep")
 }
 
 /// Moves this node's tasks to other nodes and stops them before the host shuts down. With

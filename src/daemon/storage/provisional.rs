@@ -43,3 +43,21 @@ impl Provisional {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_intact_record_makes_a_node_provisional() {
+        let dir = std::env::temp_dir().join(format!("skep-provisional-{}", std::process::id()));
+        let data = DataRoot::prepare(&dir).unwrap();
+        Provisional::load(&data).set(Some(3)).unwrap();
+        assert_eq!(Provisional::load(&data).get(), Some(3));
+        for damaged in [&[][..], &[0], &[0xff], &[3, 3]] {
+            std::fs::write(data.node().join("provisional"), damaged).unwrap();
+            assert_eq!(Provisional::load(&data).get(), None, "{damaged:?}");
+        }
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+}

@@ -108,11 +108,18 @@ pub fn start_daemon(options: &DaemonOptions, data_root: &Path) -> Result<(), Sta
         return Err(StartError::NotRoot);
     }
     if systemd::is_booted() {
-        let (name, command) = (unit_name(options.data_root.as_deref()), command(options));
-        systemd::start(&name, &command, data_root, &options.host).map_err(StartError::Systemd)
+        let name = unit_name(options.data_root.as_deref());
+        let enabled = enable_daemon(options, data_root);
+        enabled.and_then(|()| systemd::start(&name)).map_err(StartError::Systemd)
     } else {
         start_detached(options)
     }
+}
+
+/// Makes systemd start the daemon at every boot, but not now.
+pub fn enable_daemon(options: &DaemonOptions, data_root: &Path) -> Result<(), SystemdError> {
+    let name = unit_name(options.data_root.as_deref());
+    systemd::enable(&name, &command(options), data_root, &options.host)
 }
 
 /// Starts the daemon in a session of its own and waits until it is ready.

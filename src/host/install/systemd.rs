@@ -77,12 +77,13 @@ pub fn is_stopping() -> bool {
     output.and_then(Result::ok).is_some_and(|output| output.stdout.trim_ascii() == b"stopping")
 }
 
-/// Starts the daemon's unit and waits for readiness. `name` is the unit name without suffix,
-/// `command` the binary and its arguments, and `host` the daemon's socket.
+/// Installs and enables the daemon's unit, also in an image that systemd has not booted. `name` is
+/// the unit name without suffix, `command` the binary and its arguments, and `host` the daemon's
+/// socket.
 ///
 /// # Errors
-/// If a unit cannot be written or does not start. Includes the daemon's last log lines.
-pub(crate) fn start(
+/// If a unit cannot be written or enabled.
+pub(crate) fn enable(
     name: &str,
     command: &[String],
     data_root: &Path,
@@ -94,9 +95,19 @@ pub(crate) fn start(
             write(TASKS_NAME, &with_checksum(TASKS_UNIT))?;
         }
         write(&unit, &with_checksum(&unit_text(command, data_root, host)))?;
-        systemctl("reload the units for", &["daemon-reload"], &unit)?;
+        if is_booted() {
+            systemctl("reload the units for", &["daemon-reload"], &unit)?;
+        }
     }
-    systemctl("enable", &["enable", "--quiet", &unit], &unit)?;
+    systemctl("enable", &["enable", "--quiet", &unit], &unit)
+}
+
+/// Starts an enabled unit and waits for readiness. `name` has no suffix.
+///
+/// # Errors
+/// If the unit does not start. Includes the daemon's last log lines.
+pub(crate) fn start(name: &str) -> Result<(), SystemdError> {
+    let unit = format!("{name}.service");
     systemctl("start", &["start", &unit], &unit).map_err(|error| with_journal(error, &unit))
 }
 
@@ -271,9 +282,12 @@ fn remove_file(unit: &str) -> Result<(), SystemdError> {
     ignore_not_found(fs::remove_file(&path)).map_err(|source| SystemdError::Write { path, source })
 }
 
-/// Whether systemd knows a unit of this name, from wherever.
+/// Whether systemd knows a unit of this name, from wherever. In a chroot, it does not answer.
 fn unit_exists(unit: &str) -> Result<bool, SystemdError> {
-    Ok(property(unit, "LoadState")? != "not-found")
+    Ok(match property(unit, "LoadState")?.as_str() {
+        "" => Path::new(UNIT_DIR).join(unit).exists(),
+        state => state != "not-found",
+    })
 }
 
 fn property(unit: &str, name: &str) -> Result<String, SystemdError> {

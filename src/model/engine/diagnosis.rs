@@ -73,6 +73,8 @@ engine! {
         omit {
             /// Why services are held or cannot use their data, with the remedies.
             service_warnings: Vec<String>,
+            /// A new machine replaces a manager that is down.
+            replaces_managers: bool,
             /// Why the cluster lacks a manager that it keeps, or still has a replaced one.
             manager_warnings: Vec<String>,
             standbys: Vec<super::standby::Standby>,

@@ -134,6 +134,10 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
                 "down, so nothing was checked",
                 match start("the machine and its daemon") {
                     start if has_successor => start.advise(")."),
+                    start if cluster.replaces_managers && node.member.is_manager => start.advise(
+                        "), or if it is lost, boot a fresh machine of the site. That replaces it \
+                         once it has been down for five minutes.",
+                    ),
                     start => with_removal(start, "), or remove the node with", node, "NODE"),
                 },
             ),

@@ -277,6 +277,9 @@ fn a_manager_is_demoted_before_its_removal() {
     let text = fixture.render();
     assert!(text.contains("node with 'skep node rm NODE'."), "{text}");
     assert!(text.contains("with 'skep node demote NODE' and then 'skep node rm NODE'."), "{text}");
+    fixture.cluster.replaces_managers = true;
+    let text = fixture.render();
+    assert!(text.contains("boot a fresh machine") && !text.contains("node demote"), "{text}");
     fixture.nodes[3].member.hostname = "n2".to_owned();
     let text = fixture.render();
     assert!(text.contains("run 'skep node demote 2' and then 'skep node rm 2'."), "{text}");
