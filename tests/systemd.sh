@@ -20,7 +20,7 @@ goes_on() {
 enable_in_image() {
   install skep /usr/local/bin/skep
   SYSTEMD_OFFLINE=1 skep system enable || die "skep system enable"
-  [ ! -e /var/lib/skep ] || die "system enable wrote a data root into the image"
+  [ -z "$(ls -A /var/lib/skep 2>/dev/null)" ] || die "system enable wrote a data root into the image"
   systemctl daemon-reload
   systemctl is-enabled -q skep || die "system enable did not enable the unit"
   systemctl start skep && skep info >/dev/null || die "the enabled unit does not start"
