@@ -50,6 +50,14 @@ impl DataName {
         matches!(self.kind(), DataKind::Bind(_))
     }
 
+    /// Whether the name has the form `NAME.replaced-DATE-N`, which skep gives to files that it sets aside.
+    #[must_use]
+    pub fn is_set_aside(&self) -> bool {
+        let is_number = |text: &str| text.parse::<u32>().is_ok();
+        let suffix = self.as_str().rsplit_once(".replaced-").and_then(|it| it.1.split_once('-'));
+        suffix.is_some_and(|(date, number)| is_number(date) && is_number(number))
+    }
+
     /// The path, if this is a bind source.
     #[must_use]
     pub fn bind_path(&self) -> Option<&Path> {

@@ -65,7 +65,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         hostname: node.description.hostname.clone(),
         addr: node.address.clone(),
         is_down: *state == NodeState::Down,
-        is_manager: node.manager.is_some(),
+        is_manager: node.manager.is_some() && node.successor.is_none(),
         is_local: node.id == local,
         is_outbound_only: node.description.outbound_only.is_some(),
         version: node.description.engine_version.clone(),

@@ -8,7 +8,7 @@ use skep_base::escape;
 use skep_model::data_name::DataName;
 use skep_model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
 use skep_model::engine::service::Service;
-use skep_model::engine::swarm::InitRequest;
+use skep_model::engine::swarm::{InitRequest, Swarm};
 use skep_model::problem::Problem;
 
 use super::{backup, binds, node, standby};
@@ -216,9 +216,12 @@ fn print_next_steps(
         let status = RestoreStatus { held, stopped, ..<_>::default() };
         ctx.print_error(&backup::report::paragraphs(&status).join("\n"))?;
     }
+    let is_replacing = ctx.client.get::<Swarm>("/swarm").is_ok_and(|it| it.spec.managers.is_some());
+    let exception =
+        if is_replacing { ", unless a fresh machine replaces it after five minutes" } else { "" };
     let mut lines = Vec::from_iter(plan.lost.iter().map(|it| {
         format!(
-            "{0} rejoins when it returns. If it is gone for good, run 'skep node rm {0}'.",
+            "{0} rejoins when it returns{exception}. If it is gone for good, run 'skep node rm {0}'.",
             it.name
         )
     }));

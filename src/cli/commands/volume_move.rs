@@ -200,9 +200,8 @@ impl Evacuation {
             let has_left = |it: &Standby| {
                 it.holder_id != from && (it.covers(&copy.name) || it.excluded.contains(&copy.name))
             };
-            let is_set_aside = copy.name.as_str().contains(".replaced-");
             if moves.iter().any(|it| includes(&it))
-                || (!copy.claimed && (is_set_aside || standbys.iter().any(has_left)))
+                || (!copy.claimed && (copy.name.is_set_aside() || standbys.iter().any(has_left)))
             {
                 continue;
             }

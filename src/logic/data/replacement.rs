@@ -4,7 +4,7 @@
 //! successor can be presumed to have the disk for it.
 //!
 //! **Invariant:** a node is removable only if no claim, move or promotion names it, each of its standbys has a
-//! current twin, and it has no other volume that was not given up.
+//! current twin, and it has no other volume that was not given up or set aside.
 
 use skep_base::id::NodeId;
 use skep_model::node::{Node, NodeState};
@@ -51,36 +51,46 @@ fn check_twin(catalog: &Catalog<'_>, record: &Standby, successor: NodeId) -> Res
 
 /// Why the leader keeps a replaced node. `None` if it can be removed.
 pub(crate) fn obstacle(catalog: &Catalog<'_>, node: &Node, successor: NodeId) -> Option<Problem> {
+    let remove = || format!("skep node rm {}", node.id);
+    // These obstacles end by themselves.
+    let passing = |cause: Problem| {
+        cause.separated_by(". ").run("Wait, or give up what only that node has with", remove())
+    };
     if catalog.store.node(successor).is_none() || catalog.node_state(successor) != NodeState::Ready
     {
-        return Some(Problem::new("its successor is not connected").run("see", "skep node ls"));
+        return Some(passing(Problem::new("its successor is not connected")));
     }
     let records = catalog.records("");
     if let Some((name, _)) = records.iter().find(|(_, record)| record.is_claimed_on(node.id)) {
-        let problem = Problem::new(format!("services use its copy of {}", name.describe()));
+        let problem = Problem::new(format!("it has the current copy of {}", name.describe()));
         return Some(match catalog.standbys().iter().any(|it| it.can_replace(name)) {
             true => problem.about(name).run(
                 "to continue from the standby, run",
                 format!("skep volume promote {}", name.argument()),
             ),
-            false => problem.about(name).run("see", "skep help dead-node"),
+            false => problem
+                .about(name)
+                .mention("start it with", "systemctl start skep")
+                .mention(" there, or if it is lost, see", "skep help dead-node"),
         });
     }
     // A promotion has switched the claims before it makes the old holder the standby's node.
     if let Some(record) = catalog.standbys().iter().find(|it| is_promoted_from(it, node.id)) {
         let cause = format!("the standby of {} is being promoted", record.name.describe());
-        return Some(Problem::new(cause).about(&record.name).run("see", "skep volume standby ls"));
+        return Some(passing(Problem::new(cause).about(&record.name)));
     }
     let is_moving =
         |name| catalog.move_of(name).is_some_and(|it| [it.from, it.to].contains(&node.id));
     if let Some(name) = records.keys().find(|name| is_moving(name)) {
         let problem = Problem::new(format!("a move of {} needs it", name.describe())).about(name);
-        return Some(problem.run("see", "skep volume ls --cluster"));
+        return Some(
+            problem
+                .run("to end that, run", format!("skep volume move --cancel {}", name.argument())),
+        );
     }
     if let Some(volume) = node.description.copies().find(|it| is_only_copy(catalog, node.id, it)) {
         let problem = Problem::new(format!("it has its own copy of {}", volume.name.describe()));
-        let remove = format!("skep node rm {}", node.id);
-        return Some(problem.about(&volume.name).run("to give that up, run", remove));
+        return Some(problem.about(&volume.name).run("to give that up, run", remove()));
     }
     standbys_on(catalog, node.id).find_map(|record| missing_twin(catalog, record, successor))
 }
@@ -90,10 +100,14 @@ fn is_promoted_from(record: &Standby, node: NodeId) -> bool {
 }
 
 /// Whether this is local data that nobody has given up. A volume of the same name on another node
-/// has other content. A bind source that services only read is a copy of the project's files.
+/// has other content. A bind source that services only read is a copy of the project's files. Files
+/// that were set aside, as after every failover, have already been replaced by other data.
 fn is_only_copy(catalog: &Catalog<'_>, node: NodeId, volume: &NodeVolume) -> bool {
     let record = catalog.record(&volume.name);
-    volume.local && !record.is_released(node) && (!volume.name.is_bind() || record.is_written)
+    volume.local
+        && !record.is_released(node)
+        && !volume.name.is_set_aside()
+        && (!volume.name.is_bind() || record.is_written)
 }
 
 /// Why no other node has a current copy of this standby's data.
@@ -122,7 +136,8 @@ fn missing_twin(catalog: &Catalog<'_>, record: &Standby, successor: NodeId) -> O
                 .next_remedy(". ")
                 .run("To give that standby up, run", format!("skep node rm {}", record.node)),
             None => Problem::new(format!("the new standby of {subject} is not current yet"))
-                .run("see", "skep volume standby ls"),
+                .separated_by(". ")
+                .run("Wait, or give up the old one with", format!("skep node rm {}", record.node)),
         }
         .about(&record.name),
     )

@@ -74,12 +74,9 @@ impl Manager {
     /// The manager that has been down the longest, if it may be replaced.
     fn dead_manager(&self, now: Now, kept: u8) -> Result<&Node, CommandError> {
         let delay = self.replace_after.unwrap_or(REPLACE_AFTER);
-        let down = self.leader.planned.managers().filter_map(|node| {
-            let since = self.leader.failover.down_since(node.id)?;
-            // With a takeover, the user has declared the other managers lost.
-            let is_lost = node.manager.is_none() && !self.has_never_connected(node.id);
-            Some((if is_lost { since } else { since + delay }, node))
-        });
+        let managers = self.leader.planned.managers();
+        let down = managers
+            .filter_map(|node| Some((self.leader.failover.down_since(node.id)? + delay, node)));
         let text = match down.min_by_key(|(due, _)| *due) {
             Some((due, node)) if due <= now.mono && self.has_quorum_without(now, node.id) => {
                 return Ok(node);

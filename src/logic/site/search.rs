@@ -218,7 +218,8 @@ impl Search {
             );
             cause.extend(others.first().map(|(_, peer)| explain_exclusion(peer)));
             return Err(Problem::new(cause).advise(
-                "start the others with the same site file, and allow 2377/udp between them",
+                "start the others with the same site file, and allow 2377/udp between them. Without \
+                 broadcasts, the file must have their current addresses",
             ));
         }
         if let Some((_, founder)) = fresh.first().filter(|(id, _)| **id < self.instance) {

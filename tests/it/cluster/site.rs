@@ -80,6 +80,17 @@ fn three_machines_form_a_cluster_and_a_spare_takes_over_a_vote_and_a_standby() {
     wait_for_managers(&cluster, 0, &[0, 1, 3]);
     manager.wait("the twin", || has_current_standby_on(&cluster.id(3)));
     assert_eq!(manager.wait_running("db", 1)[0]["ID"], task["ID"]);
+
+    // A file that names the dead node still deploys.
+    let file = manager.dir.join("compose.yaml");
+    let volumes = format!("volumes: {{d: {{x-skep: {{standby: {{node: {dead}}}}}}}}}");
+    fs::write(
+        &file,
+        format!("services: {{a: {{image: skep/hello, volumes: ['d:/d']}}}}\n{volumes}"),
+    )
+    .unwrap();
+    let up = manager.skep(&["compose", "-p", "app", "-f", file.to_str().unwrap(), "up", "-d"]);
+    assert!(up.code == 0 && up.err.contains("so another node has the standby"), "{}", up.err);
 }
 
 #[test]

@@ -58,7 +58,7 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
                 "",
             );
         }
-        match remedies::of_standby(it, &members, cluster.has_quorum) {
+        match remedies::of_standby(it, &cluster.standbys, &members, cluster.has_quorum) {
             Some(remedies::Alarm { text, remedy }) => {
                 let text = format!("{subject}: {text}");
                 findings.add_named("standbys", Failed, it.name.as_str(), &text, remedy);

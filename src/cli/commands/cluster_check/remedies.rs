@@ -43,9 +43,10 @@ pub(super) struct Alarm {
     pub remedy: Problem,
 }
 
-/// `None` if the standby needs no attention.
+/// `None` if the standby needs no attention. `all` has the cluster's standbys.
 pub(super) fn of_standby(
     standby: &Standby,
+    all: &[Standby],
     members: &[&Member],
     has_quorum: bool,
 ) -> Option<Alarm> {
@@ -56,8 +57,13 @@ pub(super) fn of_standby(
     if standby.state == StandbyState::Removing && !is_up(&standby.node_id) {
         return None;
     }
-    let promote = format!("skep volume promote {name}");
-    let remove = format!("skep volume standby rm {name}");
+    let (mut promote, mut remove) =
+        (format!("skep volume promote {name}"), format!("skep volume standby rm {name}"));
+    // A replacement may have the host name of the node that it replaces.
+    if all.iter().any(|it| it.node_id != standby.node_id && it.covers(&standby.name)) {
+        promote = format!("{promote} {}", standby.node_id);
+        remove = format!("skep volume standby rm --node {} {name}", standby.node_id);
+    }
     if standby.state == StandbyState::Behind && !standby.error.is_empty() {
         text = format!("{text}; the last promotion or restore failed: {}", standby.error);
     }
@@ -168,8 +174,26 @@ mod tests {
     fn a_standby_without_a_leader_is_not_to_be_removed() {
         let problem = "the leader does not respond".to_owned();
         let standby = Standby { state: StandbyState::Current, problem, ..Standby::default() };
-        let alarm = of_standby(&standby, &[&Member::default()], false).unwrap();
+        let alarm = of_standby(&standby, &[], &[&Member::default()], false).unwrap();
         assert_eq!(Vec::from_iter(alarm.remedy.commands()), ["skep takeover"]);
+    }
+
+    #[test]
+    fn a_remedy_names_the_node_of_one_of_several_standbys() {
+        let on = |node: &str| Standby {
+            name: "data".into(),
+            data: vec!["data".into()],
+            node_id: node.to_owned(),
+            state: StandbyState::Behind,
+            ..Standby::default()
+        };
+        let all = [on("old"), on("new")];
+        let last_command = |all: &[Standby]| {
+            let alarm = of_standby(&all[0], all, &[], true).unwrap();
+            alarm.remedy.commands().last().unwrap().to_owned()
+        };
+        assert_eq!(last_command(&all), "skep volume standby rm --node old data");
+        assert_eq!(last_command(&all[..1]), "skep volume standby rm data");
     }
 
     #[test]
@@ -192,7 +216,7 @@ mod tests {
                     problem_kind: Some(kind),
                     ..Standby::default()
                 };
-                let alarm = of_standby(&standby, &[&member("holder"), &member("node")], true);
+                let alarm = of_standby(&standby, &[], &[&member("holder"), &member("node")], true);
                 let is_healthy = state == StandbyState::Current && case == "no problem";
                 let has_command = alarm.map(|alarm| names_command(&alarm.remedy));
                 assert_eq!(has_command, (!is_healthy).then_some(true), "{standby:?}");

@@ -115,7 +115,7 @@ impl Plan {
         let holders =
             order::port_holders(&ctx.client, cluster.feature_level, &services, &retained)?;
         order::check_ports(&mut services, &holders, &mut diagnostics);
-        resources::check_standbys(&services, &cluster, &mut diagnostics);
+        resources::check_standbys(&ctx.client, &mut services, &cluster, &mut diagnostics);
         let (recreated, may_recreate) = (&networks.recreated, options.change_addresses);
         let no_start = options.no_start;
         let planner =

@@ -137,12 +137,14 @@ pub(crate) fn check_external_volumes(
     Ok(())
 }
 
+/// Also clears the node of a standby if a fresh machine may have replaced that node.
 pub(crate) fn check_standbys(
-    services: &[ServicePlan],
+    client: &Client,
+    services: &mut [ServicePlan],
     cluster: &Cluster,
     diagnostics: &mut Diagnostics,
 ) {
-    for Standby { origin, request } in services.iter().flat_map(|it| &it.desired.standbys) {
+    for Standby { origin, request } in services.iter_mut().flat_map(|it| &mut it.desired.standbys) {
         let node = &request.node;
         if cluster.feature_level < LEVEL {
             origin.error(
@@ -157,10 +159,13 @@ pub(crate) fn check_standbys(
         } else if !node.is_empty()
             && !cluster.nodes.iter().any(|it| [&it.id, &it.description.hostname].contains(&node))
         {
-            origin.error(
-                diagnostics,
-                Problem::new(format!("node {node:?} not found")).run("see", "skep node ls"),
-            );
+            let cause = format!("node {node:?} not found");
+            if client.get::<Swarm>("/swarm").is_ok_and(|it| it.spec.managers.is_some()) {
+                origin.warning(diagnostics, format!("{cause}, so another node has the standby"));
+                request.node.clear();
+            } else {
+                origin.error(diagnostics, Problem::new(cause).run("see", "skep node ls"));
+            }
         }
     }
 }

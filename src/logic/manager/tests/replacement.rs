@@ -92,13 +92,15 @@ fn a_new_manager_needs_a_vacancy_or_a_dead_one() {
 }
 
 #[test]
-fn a_manager_that_a_takeover_has_left_out_is_replaced_at_once() {
+fn a_manager_that_a_takeover_has_left_out_has_the_usual_time_to_return() {
     let mut swarm = Swarm::at_level(FEATURE_LEVEL, &[]);
     swarm.keep_managers(2).unwrap();
     swarm.set_state(1, NodeState::Down);
     let Node { id, meta, spec, .. } = swarm.stored_node(1);
     let spec = NodeSpec { role: Role::Manager, ..spec };
     swarm.execute(Command::UpdateNode { id, version: meta.version, spec }).unwrap();
+    assert!(swarm.join_as(10, Role::Manager).unwrap_err().contains("replaces it after 300 s"));
+    swarm.0.advance(300);
     swarm.join_as(10, Role::Manager).unwrap();
     assert_eq!(swarm.stored_node(1).successor, Some(NodeId::new(10)));
 }
@@ -116,11 +118,12 @@ fn a_replaced_node_stays_for_data_that_only_it_has() {
     assert!(problems.contains("it has its own copy of volume \"logs\""), "{problems}");
 
     // A node that returns is no longer replaced.
-    swarm.describe(2, Vec::new(), &[22]);
+    swarm.describe(2, vec![copy("data.replaced-20270105-1", 23, 0)], &[22]);
     assert_eq!(swarm.stored_node(2).successor, None);
     swarm.mark_replaced(2);
     let problems = swarm.manager_problems();
     assert!(problems.contains("new standby of volume \"data\" is not current"), "{problems}");
+    assert!(problems.contains("'skep node rm "), "{problems}");
 
     swarm.mark_replaced(1);
     let problems = swarm.manager_problems();
@@ -163,6 +166,7 @@ fn a_successor_that_withdraws_restarts_no_database() {
     swarm.assert_runs_on(&["db"], "pi1");
     let task = swarm.0.task("db.1");
     assert!(task.lease().is_some());
+    swarm.0.manager.set_replace_after(Span::ZERO);
     for spare in [10, 11] {
         swarm.join_as(spare, Role::Manager).unwrap();
         for command in admission::withdraw(swarm.0.manager.store(), NodeId::new(spare)) {
