@@ -89,10 +89,10 @@ fn a_fresh_machine_founds_joins_or_says_what_it_waits_for() {
     let mut deceived = Machine { hears_replays: true, ..Machine::new() };
     text += &format!("replayed answers: {}\n", deceived.run(60, &[FRESH, FRESH]));
     expect![[r#"
-        alone: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 1, itself included: start the others with the same site file, and allow 2377/udp between them
+        alone: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 1, itself included: start the others with the same site file, and allow 2377/udp between them. Without broadcasts, the file must have their current addresses
         two more: 10 s: Found(Some(Route { peer: 10.0.0.3, seen_as: 10.0.0.1 }))
-        another count: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 2, itself included (10.0.0.3 does not count, because its file has 'managers = 5'): start the others with the same site file, and allow 2377/udp between them
-        volumes: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 2, itself included (10.0.0.3 does not count, because it has volumes): start the others with the same site file, and allow 2377/udp between them
+        another count: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 2, itself included (10.0.0.3 does not count, because its file has 'managers = 5'): start the others with the same site file, and allow 2377/udp between them. Without broadcasts, the file must have their current addresses
+        volumes: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 2, itself included (10.0.0.3 does not count, because it has volumes): start the others with the same site file, and allow 2377/udp between them. Without broadcasts, the file must have their current addresses
         no quorum: cluster 0000000000000000000000001 at 10.0.0.4 answers, but admits no machine: if it has lost its quorum, start its managers or run 'skep takeover' on one. Otherwise run 'skep update --managers N' there
         forming, no leader: cluster 0000000000000000000000001 at 10.0.0.4 answers, but admits no machine: it is still forming
         a manager: 2 s: Join(Invitation { address: "manager-1", forming: None, .. })
@@ -101,7 +101,7 @@ fn a_fresh_machine_founds_joins_or_says_what_it_waits_for() {
         two forming: 2 s: Join(Invitation { address: "manager-1", forming: None, .. })
         own volumes: no cluster of the site answers, and a machine that has volumes founds none: start the cluster, or make a new one with 'skep init' and 'skep update --managers 3'
         own volumes, a manager: 62 s: Join(Invitation { address: "manager-1", forming: None, .. })
-        replayed answers: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 1, itself included: start the others with the same site file, and allow 2377/udp between them
+        replayed answers: no cluster of the site answers, and a new one needs 3 fresh machines, but this one sees 1, itself included: start the others with the same site file, and allow 2377/udp between them. Without broadcasts, the file must have their current addresses
     "#]].assert_eq(&text);
 }
 
