@@ -272,6 +272,8 @@ routes! {
     Project: Full,
     /// `POST /skep/project`
     ProjectUpdate: Full,
+    /// `GET /skep/update-lock`, which Docker does not have
+    UpdateLock: ReadOnly,
     /// `POST /skep/project-standby`, which Docker does not have
     ProjectStandbyAdd: Full,
     /// A Docker endpoint that skep does not implement.
@@ -362,6 +364,7 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "restore-points") => Route::RestorePoints,
         ("skep", "detached-copies") => Route::DetachedCopies,
         ("skep", "project") => Route::Project,
+        ("skep", "update-lock") => Route::UpdateLock,
         ("skep", "project-files") => Route::ProjectFiles,
         ("skep", "image-variants") => Route::ImageVariants,
         ("skep", "removed-services") => Route::RemovedServices,

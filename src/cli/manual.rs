@@ -37,8 +37,9 @@ static GUIDES: [Page; 12] = pages!["guides":
     "dead-node", "offsite-backup", "unattended", "remote-deploy", "web-managers",
 ];
 
-static REFERENCE: [Page; 29] = pages!["reference":
+static REFERENCE: [Page; 30] = pages!["reference":
     "guarantees", "recovery", "compose", "compose-keys", "compose-files", "projects", "updates",
+    "revisions",
     "stacks", "sidecars", "schedules", "secrets", "storage", "standby", "services", "containers",
     "images", "networking", "nat", "clusters", "sites", "backup", "install", "upgrading", "monitoring",
     "dashboard", "api-access", "security", "troubleshooting", "docker",

@@ -5,23 +5,24 @@ use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
+use skep_model::revision::{UPDATE_LOCK_PREFIX, lock_name};
+
 use crate::context::Context;
 use crate::error::{CliError, plain};
 
-const UPDATE_PREFIX: &str = "skep-update-";
 const BACKUP_PREFIX: &str = "skep-backup-";
 
 /// Excludes other updates of the project from this machine, until the socket is closed. They would
 /// take this one for unfinished.
 pub(crate) fn lock(project: &str, ctx: &Context) -> Result<UnixDatagram, CliError> {
-    try_lock(UPDATE_PREFIX, project, ctx)?.ok_or_else(|| {
+    try_lock(UPDATE_LOCK_PREFIX, project, ctx)?.ok_or_else(|| {
         plain(format!("another update of project {project} is running: wait until it ends"))
     })
 }
 
 /// Whether an update of the project runs on this machine.
 pub(crate) fn is_held(project: &str) -> bool {
-    is_locked(UPDATE_PREFIX, project)
+    is_locked(UPDATE_LOCK_PREFIX, project)
 }
 
 /// The lock of a backup that stops or starts the project's services. `None` if another one has it.
@@ -38,7 +39,7 @@ pub(crate) fn is_held_by_backup(project: &str) -> bool {
 }
 
 fn try_lock(prefix: &str, project: &str, ctx: &Context) -> Result<Option<UnixDatagram>, CliError> {
-    let name = format!("{prefix}{}-{project:.63}", ctx.client.brief_info()?.swarm.node_id);
+    let name = lock_name(prefix, &ctx.client.brief_info()?.swarm.node_id, project);
     match SocketAddr::from_abstract_name(name).and_then(|name| UnixDatagram::bind_addr(&name)) {
         Ok(socket) => Ok(Some(socket)),
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(None),

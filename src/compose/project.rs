@@ -78,6 +78,8 @@ pub struct Project {
     pub process_variables: BTreeSet<String>,
     /// The document in long syntax, structured like the output of `docker compose config`.
     pub root: Node,
+    /// Only the name of the directory gives the project its name.
+    pub is_named_after_directory: bool,
     /// The absolute paths of the merged files.
     pub files: Vec<PathBuf>,
     /// The services that are in no active profile.

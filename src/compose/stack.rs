@@ -8,6 +8,7 @@ use skep_model::engine::Labels;
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::standby::StandbyRequest;
+use skep_model::engine::task::TaskSpec;
 use skep_model::image::platform::Platform;
 use skep_model::problem::Problem;
 
@@ -31,6 +32,8 @@ pub enum Defaults {
 #[derive(Clone, Debug, Default)]
 pub struct Stack {
     pub name: String,
+    /// The file's `x-skep.revision`.
+    pub revision: Option<u64>,
     pub defaults: Defaults,
     /// How Swarm's defaults affect a file that seems to be written for Docker Compose.
     pub defaults_warning: Option<String>,
@@ -87,6 +90,8 @@ pub struct Service {
     pub is_built: bool,
     /// This command has built the image, which therefore replaces the current one.
     pub is_rebuilt: bool,
+    /// A template with the image and platforms that a revision has chosen, whatever the tags mean.
+    pub pin: Option<TaskSpec>,
     /// The command does not select it. It only takes part in the placement of the selected services.
     pub is_skipped: bool,
 }

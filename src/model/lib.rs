@@ -46,6 +46,7 @@ pub mod protocol;
 pub mod resource;
 pub mod restore;
 pub mod restore_point;
+pub mod revision;
 pub mod security;
 pub mod service;
 pub mod site;

@@ -10,9 +10,10 @@ use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::{NodeId, ResourceId, ServiceId};
 
 use super::resource::{PAYLOAD_BYTES_MAX, Resource};
+use super::revision::Revisions;
 use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
-use super::update_labels;
+use super::update_labels::{self, UpdateLabels};
 use crate::data_name::DataName;
 use crate::label;
 
@@ -63,6 +64,7 @@ pub struct History {
     pub is_restored: bool,
     /// `compose down --volumes` has run since the last removal of a service.
     pub is_retired: bool,
+    pub revisions: Revisions,
 }
 
 impl History {
@@ -91,12 +93,15 @@ pub struct StandbyWish {
     pub excluded: Vec<DataName>,
 }
 
-/// The record that has to make room for a new one: the oldest, if possible without a wish.
+/// The record that has to make room for a new one: the oldest, if possible without a wish or a
+/// revision.
 pub fn evicted<'a>(records: impl Iterator<Item = &'a Resource> + Clone) -> Option<ResourceId> {
-    let has_wish =
-        |it: &Resource| ProjectRecord::decode(&it.payload).is_ok_and(|it| it.standby.is_some());
+    let is_valuable = |it: &Resource| {
+        ProjectRecord::decode(&it.payload)
+            .is_ok_and(|it| it.standby.is_some() || it.history.revisions.current.is_some())
+    };
     let is_full = records.clone().count() >= RECORDS_MAX;
-    records.filter(|_| is_full).min_by_key(|it| (has_wish(it), it.meta.version)).map(|it| it.id)
+    records.filter(|_| is_full).min_by_key(|it| (is_valuable(it), it.meta.version)).map(|it| it.id)
 }
 
 /// The part of a service's last spec that decides its next image.
@@ -126,6 +131,10 @@ impl ProjectRecord {
             .contains(&key.as_str())
                 || key.starts_with(update_labels::PREFIX)
         });
+        // A revision removes such a service only when that part of it has ended.
+        if UpdateLabels::read(&labels).revision_step.is_some_and(|step| !step.has_migrated) {
+            UpdateLabels::edit(&mut labels, UpdateLabels::finish);
+        }
         let is_outside = |mount: &Mount| match &mount.kind {
             MountKind::Bind { .. } | MountKind::BindReadOnly { .. } => true,
             MountKind::Volume { labels, .. } => !label::STACK.is_set(labels),
@@ -174,6 +183,7 @@ impl ProjectRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::revision::{Attempt, AttemptPhase, Revision};
 
     #[test]
     fn the_record_has_golden_bytes() {
@@ -204,10 +214,22 @@ mod tests {
 
     #[test]
     fn the_history_has_golden_bytes() {
+        let revision = |number| Revision { number, checksum: 300 };
         let history = History {
             stopped_by_backup: [(ServiceId::new(5), 3)].into(),
             is_restored: true,
             is_retired: true,
+            revisions: Revisions {
+                current: Some(revision(7)),
+                failed: vec![revision(8)],
+                attempt: Some(Attempt {
+                    revision: revision(9),
+                    phase: AttemptPhase::Applying,
+                    node: "n".to_owned(),
+                    created: vec!["secret s".to_owned()],
+                }),
+                lacks_files: true,
+            },
         };
         let record = ProjectRecord { history, ..ProjectRecord::default() };
         let bytes = record.encode().unwrap();

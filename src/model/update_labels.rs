@@ -32,6 +32,36 @@ const RESTORE_POINTS: &str = "skep.update.restore-points";
 /// The time of a restore point, by the ID of its standby.
 pub type RestorePoints = Labels;
 
+/// What an unfinished revision has done to a service. While a service has this label, the leader keeps
+/// its spec from before the revision as the previous one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RevisionStep {
+    /// A rollback removes the service.
+    pub is_added: bool,
+    /// The service is stopped, and a success removes it.
+    pub is_dropped: bool,
+    /// The new definition may have run on data that has not been restored since.
+    pub has_migrated: bool,
+    /// That run has followed the restore points of `--restore-data`.
+    pub restores_data: bool,
+}
+
+impl RevisionStep {
+    const WORDS: [&str; 4] = ["added", "dropped", "migrated", "restores-data"];
+
+    fn parse(text: &str) -> Self {
+        let [is_added, is_dropped, has_migrated, restores_data] =
+            Self::WORDS.map(|word| text.split(',').any(|it| it == word));
+        Self { is_added, is_dropped, has_migrated, restores_data }
+    }
+
+    fn to_text(self) -> String {
+        let flags = [self.is_added, self.is_dropped, self.has_migrated, self.restores_data];
+        let set = Self::WORDS.into_iter().zip(flags).filter(|(_, is_set)| *is_set);
+        set.fold("written".to_owned(), |text, (word, _)| format!("{text},{word}"))
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct UpdateLabels {
     /// The file has `pull_policy: never`, so the service is not updated.
@@ -47,6 +77,7 @@ pub struct UpdateLabels {
     pub restore_points: RestorePoints,
     /// A new value requests a restore point from the standbys of the service's data.
     pub point_request: Option<String>,
+    pub revision_step: Option<RevisionStep>,
 }
 
 impl UpdateLabels {
@@ -62,6 +93,7 @@ impl UpdateLabels {
             previous_platforms: serde_json::from_str(text(PREVIOUS_PLATFORMS)).unwrap_or_default(),
             restore_points: points.map(|(id, time)| (id.to_owned(), time.to_owned())).collect(),
             point_request: label::POINT_REQUEST.get(labels).map(str::to_owned),
+            revision_step: label::REVISION_STEP.get(labels).map(RevisionStep::parse),
         }
     }
 
@@ -82,6 +114,7 @@ impl UpdateLabels {
             (label::PREVIOUS_IMAGE.name, state.previous_image),
             (RESTORE_POINTS, Some(points.collect()).filter(|it: &String| !it.is_empty())),
             (label::POINT_REQUEST.name, state.point_request),
+            (label::REVISION_STEP.name, state.revision_step.map(RevisionStep::to_text)),
         ] {
             labels.remove(key);
             labels.extend(value.map(|it| (key.to_owned(), it)));
@@ -103,7 +136,7 @@ impl UpdateLabels {
     }
 
     pub fn finish(&mut self) {
-        (self.previous_image, self.restore_points) = Default::default();
+        (self.previous_image, self.restore_points, self.revision_step) = Default::default();
     }
 }
 
@@ -117,6 +150,16 @@ impl super::engine::service::ServiceSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_step_of_a_revision_has_fixed_words() {
+        let all = "written,added,dropped,migrated,restores-data";
+        for text in ["written", "written,added", "written,migrated", all] {
+            assert_eq!(RevisionStep::parse(text).to_text(), text);
+        }
+        let step = RevisionStep::parse("written,dropped,migrated");
+        assert_eq!(step, RevisionStep { is_dropped: true, has_migrated: true, ..<_>::default() });
+    }
 
     #[test]
     fn the_released_labels_decode_and_encode_unchanged() {

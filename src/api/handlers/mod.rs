@@ -87,6 +87,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ProjectFiles => project_files::get(engine, request),
         Route::Project => project::state(engine, request),
         Route::ProjectUpdate => project::update(engine, request),
+        Route::UpdateLock => project::update_lock(request),
         Route::ProjectStandbyAdd => project::add_standby(engine, request),
         Route::RemovedServices => project_record::list(engine, request),
         Route::RemovedServicesForget => project_record::forget(engine, request),

@@ -1,5 +1,10 @@
 //! Serves the project commands. `logic::project` decides.
 
+use std::cell::Cell;
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
@@ -16,6 +21,7 @@ use skep_model::label;
 use skep_model::label::RestoredTag;
 use skep_model::problem::Problem;
 use skep_model::project_record::RemovedService;
+use skep_model::revision::{RevisionsSwap, UPDATE_LOCK_PREFIX, lock_name};
 use skep_model::service::Labels;
 use skep_model::update_labels::UpdateLabels;
 
@@ -64,7 +70,15 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         let named = services.filter(|service| names.contains(&service.spec.name.to_string()));
         BTreeMap::from_iter(named.map(|service| (service.id, service.spec.task.force_update)))
     });
+    let is_outdated = Cell::new(false);
     edit(engine, name, &|record| {
+        if let Some(RevisionsSwap { old, new }) = &change.revisions {
+            is_outdated.set(record.history.revisions != *old);
+            if is_outdated.get() {
+                return;
+            }
+            record.history.revisions.clone_from(new);
+        }
         if let Some(stopped) = &stopped {
             record.history.stopped_by_backup.clone_from(stopped);
         }
@@ -86,7 +100,23 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
             record.add_removed(service);
         }
     })?;
+    if is_outdated.get() {
+        return Err(ApiError::new(409, format!("the revisions of project {name:?} have changed")));
+    }
     Ok(Reply::empty(204))
+}
+
+/// `GET /skep/update-lock?name=NAME&node=ID`: whether `compose update` runs on this machine.
+pub(super) fn update_lock(request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
+    let name =
+        lock_name(UPDATE_LOCK_PREFIX, request.query.text("node"), request.query.text("name"));
+    let connected = SocketAddr::from_abstract_name(name)
+        .and_then(|address| UnixDatagram::unbound()?.connect_addr(&address));
+    match connected {
+        Ok(()) => Ok(Reply::json(&true)),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(Reply::json(&false)),
+        Err(error) => Err(ApiError::new(500, format!("cannot test the update's lock: {error}"))),
+    }
 }
 
 fn restored_service(

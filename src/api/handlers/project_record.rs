@@ -12,6 +12,7 @@ use skep_model::project_record::{
     HISTORY_LEVEL, History, LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted,
 };
 use skep_model::resource::Resource;
+use skep_model::revision;
 
 use crate::convert;
 use crate::errors::ApiError;
@@ -44,7 +45,12 @@ pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
             record.removed.clear();
         }
         record.restoring.clear();
-        record.history = History { is_retired: !record.removed.is_empty(), ..History::default() };
+        let old = std::mem::take(&mut record.history);
+        // An older revision must not start on the data that is left.
+        if !record.removed.is_empty() {
+            record.history =
+                History { is_retired: true, revisions: old.revisions, ..<_>::default() };
+        }
     })?;
     Ok(Reply::empty(204))
 }
@@ -78,7 +84,10 @@ pub(super) fn edit(
             None => {
                 let oldest = evicted(view.projects.iter().map(AsRef::as_ref));
                 oldest.map(|id| engine.command(Command::RemoveResource { id })).transpose()?;
-                Command::SetResource { kind, name, payload }
+                match level < revision::LEVEL {
+                    true => Command::SetResource { kind, name, payload },
+                    false => Command::ReplaceResource { kind, name, version: 0, payload },
+                }
             }
         };
         match engine.command(command) {

@@ -591,20 +591,26 @@ pub struct Up {
     pub services: Vec<String>,
 }
 
-/// Update services to the newest images of their tags, and roll back if one fails
+/// Update services to the newest images or to a folder's revision, and roll back if one fails
 #[derive(Clone, Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "update", note = "[SERVICE...]")]
 pub struct Update {
     /// list the outdated services, and change nothing
     #[argh(switch)]
     pub dry_run: bool,
+    /// apply the revision in this folder, if it is newer than the project's
+    #[argh(option, arg_name = "dir")]
+    pub from: Option<String>,
+    /// also take a newer image that was loaded or built under a service's tag
+    #[argh(switch)]
+    pub loaded: bool,
     /// seconds for which a new container must work (default 15)
     #[argh(option, arg_name = "seconds", default = "15", from_str_fn(value::seconds))]
     pub monitor: u64,
     /// in a rollback, also restore the data from before the update; needs a standby
     #[argh(switch)]
     pub restore_data: bool,
-    /// accept failed and older images, and continue an unfinished update
+    /// accept failed revisions, and failed or older images, and continue an unfinished update
     #[argh(switch)]
     pub retry: bool,
     /// roll back an unfinished update

@@ -4,6 +4,7 @@ use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL;
+use skep_model::revision::{Revisions, RevisionsSwap};
 
 use super::data::feature_level;
 use super::{Client, encode};
@@ -49,6 +50,19 @@ impl ProjectClient {
 
     pub(crate) fn change(&self, change: &ProjectChange) -> Result<(), CliError> {
         ignore_not_found(self.client.post(&format!("/skep/project?{}", self.query), change))
+    }
+
+    pub(crate) fn revisions(&self) -> Result<Revisions, CliError> {
+        Ok(self.state()?.revisions.unwrap_or_default())
+    }
+
+    /// Returns false if the record no longer has `old`.
+    pub(crate) fn swap_revisions(&self, old: Revisions, new: Revisions) -> Result<bool, CliError> {
+        let revisions = Some(RevisionsSwap { old, new });
+        match self.change(&ProjectChange { revisions, ..ProjectChange::default() }) {
+            Err(CliError::Daemon { status: 409, .. }) => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     /// Without flags, it gives the new data the standby that the project's record asks for.

@@ -8,6 +8,7 @@
 //! plan      compares a stack with the cluster, and lists the changes
 //! build     builds images
 //! wait      follows tasks until they run, fail or stop
+//! revision  reads a folder's revision, and keeps `up` from undoing a newer one
 //! deployed  finds a project that is already in the cluster
 //! select    reduces a project to the services that a command needs, and translates it
 //! load      reads the Compose files
@@ -29,6 +30,7 @@ pub(crate) mod one_off;
 pub(crate) mod options;
 pub(crate) mod plan;
 pub(crate) mod removal;
+pub(crate) mod revision;
 pub(crate) mod select;
 pub(crate) mod spec;
 pub(crate) mod wait;

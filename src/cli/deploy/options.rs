@@ -3,6 +3,7 @@
 use skep_base::collections::BTreeSet;
 use skep_compose::stack::ResolveImage;
 use skep_model::engine::project::ProjectFiles;
+use skep_model::revision::Revision;
 
 use crate::error::{CliError, plain};
 
@@ -35,6 +36,8 @@ pub(crate) struct DeployOptions {
     pub no_start: bool,
     /// What the managers keep once the plan is valid.
     pub files: Option<ProjectFiles>,
+    /// The revision that becomes the current one at that moment.
+    pub revision: Option<Revision>,
 }
 
 /// What a deploy waits for.

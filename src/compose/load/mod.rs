@@ -111,10 +111,11 @@ fn load_project(
     let Inputs { directory, files, mut environment } = discover::discover(options, reader, session);
     let files: Vec<_> = files.into_iter().map(|file| ParsedFile::new(file, session)).collect();
     let first_file = files.first()?.source.line(0);
-    let name = match &options.name {
-        Some(name) => name.clone(),
-        None => default_name(&files, &directory, &environment),
-    };
+    let given_name = options.name.clone().or_else(|| declared_name(&files, &environment));
+    let is_named_after_directory = given_name.is_none();
+    let name = given_name
+        .or_else(|| normalised_name(&directory.file_name()?.to_string_lossy()))
+        .unwrap_or_else(|| "default".to_owned());
     if name.len() > limits::NAME_BYTES_MAX {
         let message = format!("the name exceeds the limit of {} bytes", limits::NAME_BYTES_MAX);
         session.fail(&first_file, "name", message);
@@ -159,6 +160,7 @@ fn load_project(
     let files = files.into_iter().map(|file| file.source.path).collect();
     Some(Project {
         directory,
+        is_named_after_directory,
         files,
         environment: variables,
         process_variables,
@@ -169,9 +171,8 @@ fn load_project(
     })
 }
 
-/// The name from the environment, the last file that has one, or the directory, in Compose's
-/// alphabet. Interpolation needs the name, so this function reads it from the unconverted files.
-fn default_name(files: &[ParsedFile], directory: &Path, environment: &Environment<'_>) -> String {
+/// The name from the environment, or from the last file that has one.
+fn declared_name(files: &[ParsedFile], environment: &Environment<'_>) -> Option<String> {
     let in_files = files.iter().flat_map(|file| &file.documents).rev().find_map(|document| {
         let Content::Map(root) = &*document.content else { return None };
         let (Content::Plain(text) | Content::Quoted(text)) = &*root.get("name")?.content else {
@@ -186,14 +187,17 @@ fn default_name(files: &[ParsedFile], directory: &Path, environment: &Environmen
                 .text,
         )
     });
-    let of_directory = directory.file_name().map(|name| name.to_string_lossy());
-    let candidates = [environment.get(NAME_VARIABLE), in_files.as_deref(), of_directory.as_deref()];
-    let mut names = candidates.into_iter().flatten().map(|name| {
-        let mut name = name.to_ascii_lowercase();
-        name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
-        name.trim_start_matches(['_', '-']).to_owned()
-    });
-    names.find(|name| !name.is_empty()).unwrap_or_else(|| "default".to_owned())
+    [environment.get(NAME_VARIABLE), in_files.as_deref()]
+        .into_iter()
+        .flatten()
+        .find_map(normalised_name)
+}
+
+/// The name in Compose's normal form. `None` if nothing is left of it.
+fn normalised_name(name: &str) -> Option<String> {
+    let mut name = name.to_ascii_lowercase();
+    name.retain(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-');
+    Some(name.trim_start_matches(['_', '-']).to_owned()).filter(|name| !name.is_empty())
 }
 
 fn active_profiles<'a>(

@@ -108,6 +108,15 @@ pub fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
+fn revision(root: &Field<'_>) -> Option<u64> {
+    let extension = root.get("x-skep")?;
+    let number = extension.text("revision")?.parse().ok().filter(|number| *number > 0);
+    if number.is_none() {
+        extension.get("revision")?.error("write a whole number from 1, such as 7 or 20270131");
+    }
+    number
+}
+
 /// Translates `project`. The stack is only usable if the diagnostics contain no error.
 #[must_use]
 pub fn translate(project: &Project, files: &dyn Files, defaults: Defaults) -> (Stack, Diagnostics) {
@@ -137,6 +146,7 @@ pub fn translate(project: &Project, files: &dyn Files, defaults: Defaults) -> (S
     };
     let stack = Stack {
         name: name.clone(),
+        revision: revision(&root),
         defaults,
         defaults_warning: defaults::warning(&scope, &services),
         inactive: project.inactive.keys().map(|key| scope.service_name(key)).collect(),

@@ -113,11 +113,10 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         }),
         ..ServiceSpec::default()
     };
-    let (origin, depends_on, build) = (field.origin(), Vec::new(), build::translate(scope, field));
+    let (origin, build) = (field.origin(), build::translate(scope, field));
     Service {
         origin,
         spec,
-        depends_on,
         resolve_image: field.get("pull_policy").and_then(|policy| resolve_image(&policy)),
         platform: field.text("platform").and_then(|text| Platform::parse(&text)),
         local_paths,
@@ -125,8 +124,8 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         shared_binds,
         build,
         is_built,
-        is_rebuilt: false,
         is_skipped: !field.is_needed,
+        ..Service::default()
     }
 }
 

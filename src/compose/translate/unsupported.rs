@@ -47,7 +47,8 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 20] = [
+const EXTENSIONS: [&str; 21] = [
+    "revision",
     "allowed_subnets",
     "kill_switch",
     "schedule",

@@ -43,6 +43,15 @@ pub(super) struct Request {
     pub(super) now: Now,
 }
 
+/// A revision rolls back to the spec from before its first write, even if that write keeps the definition.
+fn keep_spec_before_revision(service: &mut Service, next: &ServiceSpec) {
+    let is_marked = |spec: &ServiceSpec| label::REVISION_STEP.is_set(&spec.labels);
+    if is_marked(next) && !is_marked(&service.spec) {
+        let previous = ServiceSpec { stopped: false, ..service.spec.clone() };
+        service.previous_spec = Some(Box::new(previous));
+    }
+}
+
 impl Manager {
     pub(super) fn handle_command(
         &mut self,
@@ -236,6 +245,7 @@ impl Manager {
         };
         let current = Precondition::Version(ObjectId::Service(id), version);
         let is_held = hold_reason(old).is_some();
+        keep_spec_before_revision(&mut service, &spec);
         if !is_rollback && !is_held && spec.differs_only_in_update_labels(&old.spec) {
             let service = Service { spec, update_status: old.update_status.clone(), ..service };
             return self.put(request, current, Object::Service(Box::new(service)));
@@ -264,6 +274,7 @@ impl Manager {
         // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
         let is_target = !replaced.has_same_definition(&service.spec)
+            && !label::REVISION_STEP.is_set(&replaced.labels)
             && !label::DETACHED.is_set(&replaced.labels);
         if is_target || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));

@@ -104,7 +104,8 @@ impl Manager {
         })
     }
 
-    /// Creates or replaces a resource. Without `version`, the last write wins.
+    /// Creates or replaces a resource. Without `version`, the last write wins. With the version 0,
+    /// the resource must not exist.
     pub(super) fn set_resource(
         &mut self,
         request: Request,
@@ -123,7 +124,7 @@ impl Manager {
         }
         let old = self.leader.planned.resource_named(&kind, &name);
         let mut conditions = Vec::new();
-        if let Some(version) = version {
+        if let Some(version) = version.filter(|version| *version != 0 || old.is_some()) {
             let old = old.ok_or(CommandError::OutOfSequence)?;
             check_version(old.meta.version, version)?;
             conditions.push(Precondition::Version(ObjectId::Resource(old.id), version));
@@ -241,8 +242,8 @@ mod tests {
         };
         let stale = CommandError::OutOfSequence;
         assert_eq!(execute(&mut manager, replace(1, 1)).unwrap_err(), stale, "no such resource");
-        let set = Command::SetResource { kind: kind(), name: name(), payload: vec![1] };
-        execute(&mut manager, set).unwrap();
+        execute(&mut manager, replace(0, 1)).unwrap();
+        assert_eq!(execute(&mut manager, replace(0, 1)).unwrap_err(), stale, "a second creation");
         let stored = |manager: &Manager| {
             let stored = manager.store().resource_named("trust", "cluster").unwrap();
             (stored.meta.version, stored.payload.clone())

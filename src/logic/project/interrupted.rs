@@ -3,6 +3,7 @@
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
 use skep_model::project_record::ProjectRecord;
+use skep_model::revision::AttemptPhase;
 use skep_model::service::Service;
 use skep_model::update_labels::UpdateLabels;
 
@@ -12,6 +13,25 @@ impl<'a> Project<'a> {
     pub(super) fn stopped_by_backup(&self) -> impl Iterator<Item = &'a Service> {
         let services = self.services.iter().copied();
         services.filter(|service| self.record.history.is_stopped_by_backup(service))
+    }
+
+    /// Says that the project does not run the newest revision that it has been given. The services
+    /// report a later revision that is unfinished.
+    pub(super) fn revision_problem(&self) -> Option<Problem> {
+        let revisions = &self.record.history.revisions;
+        let first = revisions.attempt.as_ref().filter(|it| it.phase == AttemptPhase::First);
+        let (cause, flag) = match (first, revisions.failed.last(), revisions.current) {
+            (Some(first), ..) => {
+                (format!("revision {} does not work yet", first.revision.number), "")
+            }
+            (_, Some(failed), _) => (format!("revision {} has failed", failed.number), " --retry"),
+            (.., Some(current)) if revisions.lacks_files && revisions.attempt.is_none() => {
+                (format!("revision {} lacks its stored files or its standbys", current.number), "")
+            }
+            _ => return None,
+        };
+        let command = format!("skep compose update --from DIR{flag}");
+        Some(Problem::new(cause).run("send a newer one, or fix the cause and run", command))
     }
 
     /// Names the services that `compose backup --stop` has not started again.

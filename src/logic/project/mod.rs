@@ -21,6 +21,7 @@ use skep_model::label;
 use skep_model::local_data::parse_volume_name;
 use skep_model::problem::{Details, Problem, argument};
 use skep_model::project_record::{Folder, ProjectRecord};
+use skep_model::revision::Revisions;
 use skep_model::service::Service;
 use skep_model::volume::Claim;
 
@@ -174,6 +175,8 @@ impl<'a> Project<'a> {
                 .map(|it| it.spec.name.to_string())
                 .collect(),
             is_restored: self.record.history.is_restored,
+            revisions: Some(self.record.history.revisions.clone())
+                .filter(|revisions| *revisions != Revisions::default()),
             details,
         }
     }
@@ -305,9 +308,11 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
             problem: details.record(standby.details.of(&standby.problem)),
             hint: details.record(project.hint().unwrap_or_default()),
             stopped_by_backup: details.record(project.backup_problem().unwrap_or_default()),
+            revision: project.record.history.revisions.summary(),
+            revision_problem: details.record(project.revision_problem().unwrap_or_default()),
             details,
         };
-        let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup];
+        let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup, &notice.revision];
         if texts.iter().any(|text| !text.is_empty()) {
             notices.push(notice);
         }

@@ -4,6 +4,7 @@ use super::engine;
 use super::project_backup::SavedService;
 use crate::data_name::DataName;
 use crate::problem::Details;
+use crate::revision::{Revisions, RevisionsSwap};
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
 pub const RESOURCE_KIND: &str = "project-files";
@@ -62,6 +63,7 @@ engine! {
             stopped_by_backup: Vec<String>,
             /// `compose restore` has brought the project's data to this cluster.
             is_restored: bool,
+            revisions: Option<Revisions>,
             details: Details,
         }
     }
@@ -132,6 +134,8 @@ engine! {
             shared_tags: Vec<String>,
             /// The full names of the services that a backup is about to stop.
             stopped_by_backup: Option<Vec<String>>,
+            /// A mismatch fails the whole request with status 409.
+            revisions: Option<RevisionsSwap>,
         }
     }
 
@@ -143,6 +147,10 @@ engine! {
             hint: String,
             /// A problem, unless a backup of the project is still running.
             stopped_by_backup: String,
+            /// As in `compose ls`.
+            revision: String,
+            /// A revision has failed, or the first one does not work yet.
+            revision_problem: String,
             details: Details,
         }
     }

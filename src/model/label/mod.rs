@@ -68,6 +68,8 @@ pub const RESTORED: Label<RestoredTag> = Label::new("skep.restored");
 
 /// On services, until `compose update` is finished: the image from before it.
 pub const PREVIOUS_IMAGE: Label<String> = Label::new("skep.update.previous-image");
+/// Marks the services that an unfinished revision has written. See `update_labels::RevisionStep`.
+pub const REVISION_STEP: Label<String> = Label::new("skep.update.revision-step");
 
 /// On services: a new value requests a restore point from the standbys of their data.
 pub const POINT_REQUEST: Label<String> = Label::new("skep.update.point-request");

@@ -67,11 +67,19 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         }
     }
     for it in &cluster.projects {
-        for (verdict, text) in [(Verdict::Problem, &it.problem), (Failed, &it.stopped_by_backup)] {
+        for (verdict, text) in [
+            (Verdict::Problem, &it.problem),
+            (Verdict::Problem, &it.revision_problem),
+            (Failed, &it.stopped_by_backup),
+        ] {
             if !text.is_empty() {
                 let problem = it.details.of(text).prefixed(format!("project {}: ", it.name));
                 findings.add_named_reported("projects", verdict, &it.name, &problem);
             }
+        }
+        if !it.revision.is_empty() {
+            let text = format!("project {} has revision {}", it.name, it.revision);
+            findings.add_named("projects", Info, &it.name, &text, "");
         }
         if !it.hint.is_empty() {
             findings.add_named("projects", Info, &it.name, &it.hint, "");

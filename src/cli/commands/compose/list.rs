@@ -12,7 +12,8 @@ use skep_model::label;
 use skep_model::task::TaskState;
 
 use crate::args::compose::{Ls, Ps};
-use crate::client::nodes;
+use crate::client::project::ProjectClient;
+use crate::client::{Client, nodes};
 use crate::commands::container::ls::{COMMAND_CHARS, details};
 use crate::context::Context;
 use crate::deploy::cluster;
@@ -59,8 +60,17 @@ const CONTAINERS: Listing<'_> = Listing {
 const PROJECTS: Listing<'_> = Listing {
     table: "{{.Name}}\t{{.Status}}\t{{.ConfigFiles}}",
     quiet: "{{.Name}}",
-    headings: &[("Name", "NAME"), ("Status", "STATUS"), ("ConfigFiles", "CONFIG FILES")],
+    headings: &[
+        ("Name", "NAME"),
+        ("Status", "STATUS"),
+        ("ConfigFiles", "CONFIG FILES"),
+        ("Revision", "REVISION"),
+    ],
 };
+
+/// The table if a project has a revision.
+const PROJECTS_WITH_REVISIONS: Listing<'_> =
+    Listing { table: "{{.Name}}\t{{.Status}}\t{{.ConfigFiles}}\t{{.Revision}}", ..PROJECTS };
 
 pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let filter = args.filter.as_deref().map(|it| it.strip_prefix("status=").unwrap_or(it));
@@ -248,6 +258,17 @@ fn status(
     if service.spec.stopped { text + " (stopped)" } else { text }
 }
 
+/// Empty where the record is out of reach: without a leader, or on the read-only socket.
+fn revision_of(project: &str, client: &Client) -> Result<String, CliError> {
+    if client.has_local_view() {
+        return Ok(String::new());
+    }
+    match ProjectClient::new(client, project, &[]).revisions() {
+        Err(CliError::Daemon { status: 403, .. }) => Ok(String::new()),
+        result => Ok(result?.summary()),
+    }
+}
+
 pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
     let text = args.filter.as_deref().map_or(Some(""), |it| it.strip_prefix("name="));
     let text = text.ok_or_else(|| plain("invalid --filter: write name=TEXT"))?;
@@ -259,7 +280,7 @@ pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
             projects.entry(name).or_default().push(service);
         }
     }
-    let mut rows = Vec::new();
+    let (mut rows, mut has_revisions) = (Vec::new(), false);
     for (name, services) in projects {
         let tasks = cluster::tasks(&ctx.client, name)?;
         let replicas: Vec<_> = services.iter().flat_map(|it| replicas::of(it, &tasks)).collect();
@@ -274,15 +295,22 @@ pub(super) fn projects(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {
             .find_map(|it| label::CONFIG_FILES.get(&it.spec.labels))
             .map(|paths| paths.join(","));
         if args.all || !status.is_empty() {
+            let revision = revision_of(name, &ctx.client)?;
+            has_revisions |= !revision.is_empty();
             rows.push(row([
+                ("Revision", revision),
                 ("Name", name.to_owned()),
                 ("Status", status),
                 ("ConfigFiles", files.unwrap_or_default()),
             ]));
         }
     }
+    let listing = if has_revisions { PROJECTS_WITH_REVISIONS } else { PROJECTS };
     match args.format.as_deref() {
-        Some("json") if !args.quiet => ctx.print_line(&Value::from(rows).to_string()),
-        format => ctx.print(&PROJECTS.text(&rows, format, args.quiet)?),
+        Some("json") if !args.quiet => {
+            rows.iter_mut().filter(|_| !has_revisions).for_each(|row| drop(row.remove("Revision")));
+            ctx.print_line(&Value::from(rows).to_string())
+        }
+        format => ctx.print(&listing.text(&rows, format, args.quiet)?),
     }
 }

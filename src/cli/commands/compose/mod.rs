@@ -201,6 +201,9 @@ fn dispatch(
             stop::stop(progress, &project.name, project.selected(), args.timeout)
         }
         ComposeCommand::Up(args) => up::run(&args, files, progress),
-        ComposeCommand::Update(args) => update::run(&args, &find(files, &args.services)?, ctx),
+        ComposeCommand::Update(args) => match &args.from {
+            Some(directory) => update::revision::apply_folder(&args, directory, files, ctx),
+            None => update::run(&args, &find(files, &args.services)?, ctx),
+        },
     }
 }

@@ -2,9 +2,10 @@
 
 use skep_compose::project::is_enabled;
 use skep_compose::stack::Stack;
-use skep_model::engine::project::ProjectChange;
+use skep_model::engine::project::{ProjectChange, ProjectFiles};
 use skep_model::engine::service::Service;
 use skep_model::label;
+use skep_model::revision::Revision;
 
 use super::attached::{Attached, aborts};
 use super::build;
@@ -19,7 +20,7 @@ use crate::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy
 use crate::deploy::select::{full_names, load_stack, position};
 use crate::deploy::spec::container;
 use crate::deploy::wait::paused;
-use crate::deploy::{self, cluster, deploy};
+use crate::deploy::{self, cluster, deploy, revision};
 use crate::error::{CliError, plain};
 
 pub(super) fn for_create(args: Create) -> Up {
@@ -53,18 +54,8 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
         ctx.warn(&problem)?;
     }
-    let record = ProjectClient::new(&ctx.client, &stack.name, &[]);
-    if !args.trust_folder {
-        project_files::check_folder(
-            &stack.name,
-            &stored,
-            &record.state()?,
-            ", or add --trust-folder",
-            ctx,
-        )?;
-    } else if !args.dry_run {
-        record.change(&ProjectChange { restoring: Some(String::new()), ..<_>::default() })?;
-    }
+    let revision = revision::of_folder(&stack, &stored)?;
+    check_record(args, &stack.name, (&stored, revision), ctx)?;
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
     let named = full_names(&stack, &args.services);
     build::set_output(&mut stack, args.quiet_build, true);
@@ -87,6 +78,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         change_addresses: !args.no_recreate,
         no_start: args.no_start,
         files: Some(stored),
+        revision: revision.filter(|_| args.services.is_empty()),
         ..DeployOptions::default()
     };
     if let Some(key) = &args.exit_code_from
@@ -106,6 +98,25 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         return deploy(ctx, stack, &options);
     }
     Attached::new(args, &project, &stack)?.run(ctx, stack, &options)
+}
+
+/// Refuses a folder that disagrees with the project's record. `--trust-folder` overrules the record.
+fn check_record(
+    args: &Up,
+    project: &str,
+    (files, wanted): (&ProjectFiles, Option<Revision>),
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let record = ProjectClient::new(&ctx.client, project, &[]);
+    if !args.trust_folder {
+        let state = record.state()?;
+        revision::check_deploy(project, wanted, &state.revisions.clone().unwrap_or_default())?;
+        project_files::check_folder(project, files, &state, ", or add --trust-folder", ctx)?;
+    } else if !args.dry_run {
+        record.change(&ProjectChange { restoring: Some(String::new()), ..<_>::default() })?;
+        revision::abandon(&ctx.client, project)?;
+    }
+    Ok(())
 }
 
 fn check_flags(args: &Up) -> Result<(Goal, BuildPolicy), CliError> {

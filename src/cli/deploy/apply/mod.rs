@@ -15,6 +15,8 @@ pub(crate) mod volumes;
 use skep_base::collections::BTreeMap;
 use skep_compose::stack::Defaults;
 use skep_model::engine::Created;
+use skep_model::engine::payload::Payload;
+use skep_model::engine::project::ProjectFiles;
 use skep_model::problem::Problem;
 
 use self::rollout::{Observer, Rollout};
@@ -22,6 +24,7 @@ use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
+use super::revision;
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
 use crate::context::Context;
@@ -39,29 +42,17 @@ pub(super) fn apply(
     if let Some(files) = &options.files {
         project_files::store(&plan.stack, files, ctx)?;
     }
+    if let Some(current) = options.revision {
+        revision::record_deploy(&ctx.client, &plan.stack, current)?;
+    }
     standbys::record_pending(&plan, ctx)?;
     plan.owners.drain(..).try_for_each(|owner| share_network(owner, ctx))?;
-    if plan.addresses.is_empty() {
-        create_networks(ctx, &plan)?;
-    }
-    let secrets = write_payloads(ctx, &plan.secrets)?;
-    let configs = write_payloads(ctx, &plan.configs)?;
-    for service in &mut plan.services {
-        let container = container(&mut service.desired.spec);
-        for secret in &mut container.secrets {
-            secrets.get(&secret.secret_name).inspect(|id| secret.secret_id.clone_from(id));
-        }
-        for config in &mut container.configs {
-            configs.get(&config.config_name).inspect(|id| config.config_id.clone_from(id));
-        }
-    }
+    create_objects(ctx, &mut plan)?;
+    relabel_payloads(ctx, &plan)?;
     // A renamed service takes over the ports and volumes of the removed one.
     prune(ctx, &plan, options.stop_timeout)?;
     files::copy(&plan.data, ctx)?;
-    for claim in &plan.data.claims {
-        let claimed = ctx.client.post("/skep/bind-claims", claim);
-        claimed.map_err(failed_to("claim", "bind source", claim.path.as_str()))?;
-    }
+    claim_binds(ctx, &plan)?;
     if !plan.addresses.is_empty() {
         addresses::detach(&plan.addresses, ctx, &plan.stack)?;
         create_networks(ctx, &plan)?;
@@ -78,6 +69,47 @@ pub(super) fn apply(
     }
     rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+/// Creates the new networks, secrets and configs, and gives the planned specs their IDs.
+pub(crate) fn create_objects(ctx: &mut Context, plan: &mut Plan) -> Result<(), CliError> {
+    if plan.addresses.is_empty() {
+        create_networks(ctx, plan)?;
+    }
+    let secrets = create_payloads(ctx, &plan.secrets)?;
+    let configs = create_payloads(ctx, &plan.configs)?;
+    for service in &mut plan.services {
+        let container = container(&mut service.desired.spec);
+        for secret in &mut container.secrets {
+            secrets.get(&secret.secret_name).inspect(|id| secret.secret_id.clone_from(id));
+        }
+        for config in &mut container.configs {
+            configs.get(&config.config_name).inspect(|id| config.config_id.clone_from(id));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn claim_binds(ctx: &Context, plan: &Plan) -> Result<(), CliError> {
+    for claim in &plan.data.claims {
+        let claimed = ctx.client.post("/skep/bind-claims", claim);
+        claimed.map_err(failed_to("claim", "bind source", claim.path.as_str()))?;
+    }
+    Ok(())
+}
+
+/// Writes what a revision cannot undo, once its services work.
+pub(crate) fn complete(
+    ctx: &mut Context,
+    plan: &Plan,
+    files: &ProjectFiles,
+) -> Result<(), CliError> {
+    project_files::store(&plan.stack, files, ctx)?;
+    standbys::record_pending(plan, ctx)?;
+    relabel_payloads(ctx, plan)?;
+    prune(ctx, plan, None)?;
+    standbys::apply(plan, false, ctx)?;
+    plan.obsolete.iter().try_for_each(|version| version.apply_if_unused(ctx))
 }
 
 fn prune(ctx: &mut Context, plan: &Plan, timeout: Option<u64>) -> Result<(), CliError> {
@@ -106,7 +138,7 @@ fn create_networks(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
 }
 
 /// Returns the IDs of the new objects by name.
-fn write_payloads(
+fn create_payloads(
     ctx: &mut Context,
     plan: &PayloadPlan,
 ) -> Result<BTreeMap<String, String>, CliError> {
@@ -117,16 +149,18 @@ fn write_payloads(
         let created = ctx.client.post_json::<Created>(&format!("/{kind}s/create"), spec);
         ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
     }
-    for payload in &plan.relabel {
-        ctx.print_step(&format!("Updating {kind} {}", payload.spec.name))?;
-        let path = format!("/{kind}s/{}/update?version={}", payload.id, payload.version.index);
-        ctx.client.post(&path, &payload.spec).map_err(failed_to(
-            "update",
-            kind,
-            &payload.spec.name,
-        ))?;
-    }
     Ok(ids)
+}
+
+fn relabel_payloads(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
+    for PayloadPlan { kind, relabel, .. } in [&plan.secrets, &plan.configs] {
+        for Payload { id, version, spec, .. } in relabel {
+            ctx.print_step(&format!("Updating {kind} {}", spec.name))?;
+            let path = format!("/{kind}s/{id}/update?version={}", version.index);
+            ctx.client.post(&path, spec).map_err(failed_to("update", kind, &spec.name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds the object, and the way to continue, to the error of a write.

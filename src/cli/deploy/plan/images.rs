@@ -70,11 +70,10 @@ impl<'a> Images<'a> {
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_restored =
             |it: &&ServiceSpec| label::RESTORED.is_set(&it.labels) && !desired.is_rebuilt;
-        if let Some(restored) = current
-            .filter(is_restored)
-            .filter(|_| self.options.resolve_image != Some(ResolveImage::Always))
-        {
-            images::copy_pin(&mut spec.task_template, &restored.task_template);
+        let is_always = self.options.resolve_image == Some(ResolveImage::Always);
+        let restored = current.filter(is_restored).filter(|_| !is_always);
+        if let Some(pin) = desired.pin.as_ref().or(restored.map(|it| &it.task_template)) {
+            images::copy_pin(&mut spec.task_template, pin);
             return check(spec, &skipped.parameter('?'));
         }
         let is_required = is_compose && !desired.is_built && !desired.is_skipped;

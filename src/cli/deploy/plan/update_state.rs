@@ -106,14 +106,14 @@ pub(crate) fn keep(
         )?;
     }
     if let Some(previous) = previous.filter(|it| has_same_name(it, &spec)) {
-        let project = project(&spec, cluster);
-        if let Some(ahead) = updated_relative(&project, previous, desired) {
+        let (project, is_chosen) = (project(&spec, cluster), desired.pin.is_some());
+        if let Some(ahead) = updated_relative(&project, previous, desired).filter(|_| !is_chosen) {
             copy_pin(&mut spec.task_template, &ahead.task_template);
             state = previous.update_labels();
             state.previous_image = Some(image_of(previous).to_owned());
             state.previous_platforms =
                 previous.task_template.placement.clone().unwrap_or_default().platforms;
-        } else if image_of(previous) != image_of(&spec) {
+        } else if image_of(previous) != image_of(&spec) && !is_chosen {
             let is_pulled =
                 !desired.is_built && !desired.is_skipped && image_of(previous).contains('@');
             let refusal = match has_failed(project, image_of(&spec), &manifests) {
@@ -140,6 +140,7 @@ pub(crate) fn keep(
         pinned = check(&spec, "")?;
     }
     pinned.warnings.extend(warnings.into_iter().map(|warning| pinned.details.record(warning)));
+    state.revision_step = None;
     state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
     UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);
     Ok(pinned)

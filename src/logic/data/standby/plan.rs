@@ -10,6 +10,7 @@ use skep_model::problem::Problem;
 use skep_model::service::{Labels, OnDisconnect, Service};
 use skep_model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
 use skep_model::task::{LEASE, LEASE_MARGIN, Task};
+use skep_model::update_labels::UpdateLabels;
 use skep_model::volume::Claim;
 
 use super::lease::{failover_obstacle, required_lease};
@@ -23,6 +24,15 @@ pub(crate) fn displaced() -> Problem {
         .mention("save any restore point with", "skep volume restore --into")
         .mention(", then remove the standby and add it again, as with", "skep compose standby rm")
         .mention(" and", "skep compose standby add")
+}
+
+fn needs_restore_point(service: &Service, record: &Standby) -> bool {
+    label::REVISION_STEP.is_set(&service.spec.labels) && {
+        let UpdateLabels { revision_step, restore_points, .. } =
+            UpdateLabels::read(&service.spec.labels);
+        revision_step.is_some_and(|step| step.restores_data)
+            && restore_points.contains_key(&record.id.to_string())
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -61,6 +71,8 @@ pub(crate) struct Plan {
     pub(crate) is_needed: bool,
     /// A switchover that is publishing can return to the old holder, if that is connected.
     pub(crate) can_roll_back: bool,
+    /// An unfinished revision may still return to one of this standby's restore points.
+    pub(crate) has_needed_point: bool,
 }
 
 impl Plan {
@@ -105,6 +117,7 @@ impl Plan {
                 .iter()
                 .any(|service| store.tasks_of_service(service.id).any(|task| task.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
+            has_needed_point: store.services().any(|it| needs_restore_point(it, record)),
             is_reported: damage.is_none(),
             can_roll_back: super::rollback::is_possible(catalog, record),
             is_only_missing: source.is_none()

@@ -14,6 +14,7 @@ use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
+use skep_model::revision::FAILOVER_DELAY_MIN;
 use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby, StandbyCommand};
 
 use super::Context;
@@ -214,6 +215,7 @@ impl Tracker {
 
     fn is_failover_due(&self, cx: &mut Context<'_>) -> bool {
         let Some(delay) = self.record.settings.failover_after else { return false };
+        let delay = if self.plan.has_needed_point { delay.max(FAILOVER_DELAY_MIN) } else { delay };
         if !self.health.has_failed_for(delay, self.plan.is_needed, cx) {
             return false;
         }

@@ -6,7 +6,7 @@ use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::label;
 use skep_model::problem::Problem;
-use skep_model::update_labels::UpdateLabels;
+use skep_model::update_labels::{RevisionStep, UpdateLabels};
 
 use crate::client::{Client, services};
 use crate::deploy::apply::failed_to;
@@ -25,8 +25,25 @@ pub(super) enum Stage {
     Started,
 }
 
+/// What a change replaces. All but [`Self::Image`] belong to a revision.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    Image,
+    Definition,
+    /// The service is not in the previous revision.
+    Added,
+    /// The service is not in the new revision, so it only stops.
+    Dropped,
+}
+
 pub(super) struct Change {
+    /// Empty if the service did not exist at the time of the plan.
     pub id: String,
+    pub scope: Scope,
+    /// The service stops before any other starts, because one of them may need its ports.
+    pub stops_first: bool,
+    /// An earlier attempt at a revision may have changed the data.
+    pub has_migrated: bool,
     pub old: ServiceSpec,
     pub new: ServiceSpec,
     /// The service's name, and those of its direct and indirect dependencies.
@@ -65,7 +82,23 @@ impl Change {
             container(&mut old).image = image;
             old.task_template.placement.get_or_insert_default().platforms = previous_platforms;
         }
-        Self { id: service.id.clone(), old, new, needs, data, manifests: Manifests::new(), stage }
+        Self { id: service.id.clone(), needs, data, stage, ..Self::between(Scope::Image, old, new) }
+    }
+
+    /// A planned change without dependencies or data.
+    pub(super) fn between(scope: Scope, old: ServiceSpec, new: ServiceSpec) -> Self {
+        Self {
+            id: String::new(),
+            scope,
+            stops_first: scope == Scope::Dropped,
+            has_migrated: false,
+            old,
+            new,
+            needs: BTreeSet::new(),
+            data: BTreeSet::new(),
+            manifests: Manifests::new(),
+            stage: Stage::Planned,
+        }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -74,14 +107,21 @@ impl Change {
 
     /// False for a service that only restarts with a dependency.
     pub(super) fn has_new_image(&self) -> bool {
-        image_of(&self.old) != image_of(&self.new)
+        self.scope == Scope::Added || image_of(&self.old) != image_of(&self.new)
+    }
+
+    /// Whether the service runs something else than before. Another command or variable can migrate
+    /// data as another image can.
+    pub(super) fn has_new_program(&self) -> bool {
+        let [old, new] = [&self.old, &self.new].map(|spec| &spec.task_template.container_spec);
+        self.has_new_image() || (self.scope == Scope::Definition && old != new)
     }
 
     pub(super) fn may_have_migrated(&self) -> bool {
         // After a rollback that failed, only the label shows that another image has run.
         let has_changed =
-            self.has_new_image() || !self.new.update_labels().restore_points.is_empty();
-        self.stage == Stage::Started && has_changed && !self.data.is_empty()
+            self.has_new_program() || !self.new.update_labels().restore_points.is_empty();
+        self.has_migrated || (self.stage == Stage::Started && has_changed && !self.data.is_empty())
     }
 
     pub(super) fn describe(&self) -> Problem {
@@ -91,15 +131,56 @@ impl Change {
         Problem::new(format!("service {name}: {tag} from {old} to {new}")).about(name)
     }
 
-    /// Gives `spec` the image of `target`, and marks the update as unfinished.
-    pub(super) fn set_image(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
-        copy_pin(&mut spec.task_template, &target.task_template);
-        label::DEPENDENCIES_CHECKSUM.copy(&target.labels, &mut spec.labels);
+    /// Gives `spec` the image or the definition of `target`, and marks the update as unfinished.
+    pub(super) fn apply(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
+        if self.scope == Scope::Image {
+            copy_pin(&mut spec.task_template, &target.task_template);
+            label::DEPENDENCIES_CHECKSUM.copy(&target.labels, &mut spec.labels);
+        } else {
+            self.set_definition(spec, target);
+        }
         let platforms = self.old.task_template.placement.clone().unwrap_or_default().platforms;
         UpdateLabels::edit(&mut spec.labels, |it| {
             (it.previous_image, it.previous_platforms) =
                 (Some(image_of(&self.old).to_owned()), platforms);
         });
+    }
+
+    fn set_definition(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
+        let (state, restarts) = (spec.update_labels(), spec.task_template.force_update);
+        // A restart would run a scheduled job outside its schedule.
+        let must_restart = target.schedule.is_empty()
+            && (target.task_template.force_update > restarts
+                || label::DEPENDENCIES_CHECKSUM.differs(&spec.labels, &target.labels));
+        spec.clone_from(target);
+        spec.task_template.force_update = restarts.wrapping_add(must_restart.into());
+        let earlier = state.revision_step.unwrap_or_default();
+        UpdateLabels::edit(&mut spec.labels, |it| {
+            it.revision_step = Some(RevisionStep {
+                is_added: earlier.is_added || self.scope == Scope::Added,
+                is_dropped: self.scope == Scope::Dropped,
+                has_migrated: self.may_have_migrated(),
+                restores_data: self.has_migrated && earlier.restores_data,
+            });
+            it.restore_points =
+                if self.has_migrated { state.restore_points } else { <_>::default() };
+        });
+    }
+
+    /// Applies `modify` to the service, and creates an added one that does not exist yet.
+    pub(super) fn write(
+        &self,
+        client: &Client,
+        modify: &dyn Fn(&mut ServiceSpec),
+    ) -> Result<(), CliError> {
+        match write_if_changed(client, self.name(), modify) {
+            Err(error) if error.is_not_found() && self.scope == Scope::Added => {
+                let mut spec = self.new.clone();
+                modify(&mut spec);
+                client.post("/services/create", &spec).map(drop)
+            }
+            result => result,
+        }
     }
 }
 
@@ -118,10 +199,17 @@ pub(super) fn edit(
     name: &str,
     modify: &dyn Fn(&mut ServiceSpec),
 ) -> Result<(), CliError> {
-    let written = services::edit(client, name, &mut |Service { spec, .. }| {
+    write_if_changed(client, name, modify).map_err(failed_to("update", "service", name))
+}
+
+fn write_if_changed(
+    client: &Client,
+    name: &str,
+    modify: &dyn Fn(&mut ServiceSpec),
+) -> Result<(), CliError> {
+    services::edit(client, name, &mut |Service { spec, .. }| {
         let old = spec.clone();
         modify(spec);
         Ok(*spec != old)
-    });
-    written.map_err(failed_to("update", "service", name))
+    })
 }

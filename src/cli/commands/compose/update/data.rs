@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::data_name::DataName;
-use skep_model::engine::service::Service;
+use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::standby::{RestorePoint, Standby};
+use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
@@ -19,6 +20,7 @@ use crate::commands::standby;
 use crate::context::Context;
 use crate::deploy::plan;
 use crate::deploy::plan::services::ServicePlan;
+use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
 use crate::output::age::now_micros;
 
@@ -28,19 +30,17 @@ const POINT_TIMEOUT_SECS: u64 = 150;
 /// Asks the manager for the data that each service can change, by the service's name.
 pub(super) fn written(
     client: &Client,
-    services: &[Service],
+    specs: &[&ServiceSpec],
 ) -> Result<BTreeMap<String, Vec<DataName>>, CliError> {
-    let plan_service = |service: &Service| {
+    let plan_service = |spec: &&ServiceSpec| {
         let mut plan = ServicePlan::default();
-        (plan.desired.spec, plan.desired.is_skipped) = (service.spec.clone(), true);
+        (plan.desired.spec, plan.desired.is_skipped) = ((*spec).clone(), true);
         plan
     };
-    let plans = Vec::from_iter(services.iter().map(plan_service));
+    let plans = Vec::from_iter(specs.iter().map(plan_service));
     let answers = plan::data::fetch(client, &plans, &<_>::default())?.services;
-    let data = services
-        .iter()
-        .zip(answers)
-        .map(|(it, plan)| Some((it.spec.name.clone(), plan.written_data?)));
+    let data =
+        specs.iter().zip(answers).map(|(it, plan)| Some((it.name.clone(), plan.written_data?)));
     data.collect::<Option<_>>().ok_or_else(|| {
         plain("the manager runs an older release: upgrade it, or update with its own skep")
     })
@@ -76,6 +76,23 @@ pub(super) fn standbys(
         missing.push(problem);
     }
     if missing.is_empty() { Ok(chosen) } else { Err(plain(Problem::join(missing, "\n"))) }
+}
+
+/// The restore points of the project's unfinished update.
+pub(super) fn recorded_points(project: &Snapshot) -> RestorePoints {
+    project.services.iter().flat_map(|it| it.spec.update_labels().restore_points).collect()
+}
+
+/// The standbys that have these points. `None` if one is gone, as after its promotion.
+pub(super) fn with_points(
+    client: &Client,
+    points: &RestorePoints,
+) -> Result<Option<Vec<Standby>>, CliError> {
+    let mut standbys = crate::client::standbys::fetch(client)?;
+    standbys.retain(|it| {
+        points.contains_key(&it.id) && !it.node_removed && it.state != StandbyState::Removing
+    });
+    Ok((standbys.len() == points.len()).then_some(standbys))
 }
 
 /// Creates a restore point with all writes up to this call. Returns its time.
@@ -127,16 +144,23 @@ fn wait_for_round(
     Ok(false)
 }
 
+/// Whether the standby's history still has its item of `points`.
+pub(super) fn has_point(
+    client: &Client,
+    standby: &Standby,
+    points: &RestorePoints,
+) -> Result<bool, CliError> {
+    Ok(history(client, standby)?.iter().any(|point| points.get(&standby.id) == Some(&point.time)))
+}
+
 /// The `volume restore` that returns to the standby's item of `points`.
 pub(super) fn plan_restore(
     client: &Client,
     standby: &Standby,
     points: &RestorePoints,
 ) -> Result<Restore, CliError> {
-    let (all, volume) = (history(client, standby)?, first_name(standby));
-    let Some(time) =
-        points.get(&standby.id).filter(|time| all.iter().any(|point| point.time == **time))
-    else {
+    let (is_kept, volume) = (has_point(client, standby, points)?, first_name(standby));
+    let Some(time) = points.get(&standby.id).filter(|_| is_kept) else {
         return Err(plain(
             Problem::new(format!(
                 "{} has no restore point from the start of this update",

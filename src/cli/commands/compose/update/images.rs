@@ -1,13 +1,13 @@
 //! Looks up and pulls the images of an update.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::{has_tag, strip_digest};
 use skep_model::label;
 use skep_model::verdict::Verdict;
 
-use super::change::Change;
+use super::change::{Change, Scope};
 use crate::client::{Client, nodes};
 use crate::context::Context;
 use crate::credentials::registry_auth;
@@ -17,6 +17,7 @@ use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
 use crate::images::{
     Lookup, RegistryWait, copy_pin, has_loaded_tag, inspect, pin_with_wait, pull_pinned,
+    stored_variants,
 };
 use crate::live_view::{self, Mark};
 use crate::parse::value;
@@ -26,11 +27,12 @@ const WATCHTOWER: &str = "com.centurylinklabs.watchtower.";
 /// Watchtower's labels, with the values that keep it from updating a container.
 const OPT_OUTS: [(&str, bool); 3] = [("enable", false), ("monitor-only", true), ("no-pull", true)];
 
-/// Why the service does not follow a tag in a registry.
+/// Why the service does not follow a tag in a registry, or with `takes_loaded` a loaded one either.
 pub(super) fn exemption(
     client: &Client,
     service: &Service,
     snapshot: &Snapshot,
+    takes_loaded: bool,
 ) -> Option<&'static str> {
     let (image, labels) = (image_of(&service.spec), &service.spec.labels);
     let on_node = |node| inspect(&client.on_node(node), image);
@@ -47,7 +49,7 @@ pub(super) fn exemption(
         let all = nodes::reachable(client).ok();
         all.is_none_or(|all| has_loaded_tag(all.iter().map(|node| &node.client), image))
     };
-    if service.spec.update_labels().is_disabled {
+    if service.spec.update_labels().is_disabled && !takes_loaded {
         Some("its pull_policy allows no pull")
     } else if OPT_OUTS.iter().any(opts_out) {
         Some("its label excludes it from Watchtower's updates")
@@ -55,13 +57,41 @@ pub(super) fn exemption(
         || !has_tag(strip_digest(image))
     {
         Some("its image is pinned to a digest")
-    } else if found.as_ref().is_some_and(|it| it.repo_digests.is_empty()) && is_tag_loaded() {
-        Some("its image was built or loaded")
+    } else if !takes_loaded
+        && found.as_ref().is_some_and(|it| it.repo_digests.is_empty())
+        && is_tag_loaded()
+    {
+        Some("its image was built or loaded; --loaded takes a newer one")
     } else if !image.contains('@') {
         Some("it has no digest to roll back to; 'up -d --pull always' records one")
     } else {
         None
     }
+}
+
+/// What the nodes have loaded under a service's tag.
+pub(super) enum Loaded {
+    None,
+    Newer(Box<ServiceSpec>),
+    /// This node has another image, which is not known to be newer.
+    Older,
+}
+
+/// Lets the manager choose as it does for `up`.
+pub(super) fn newer_loaded(client: &Client, spec: &ServiceSpec) -> Result<Loaded, CliError> {
+    let path = "/skep/services/check?imageLookup=skipped&presentImage=loaded";
+    let checked = client.post_json::<ServiceCheck>(path, spec)?.spec;
+    if image_of(&checked) == image_of(spec) {
+        let own = stored_variants(client, strip_digest(image_of(spec)));
+        let is_unused = own.is_some_and(|own| {
+            let digests = own.manifests.iter().map(|it| &it.digest).chain([&own.digest]);
+            digests.into_iter().all(|digest| !image_of(spec).ends_with(digest))
+        });
+        return Ok(if is_unused { Loaded::Older } else { Loaded::None });
+    }
+    let mut new = spec.clone();
+    copy_pin(&mut new.task_template, &checked.task_template);
+    Ok(Loaded::Newer(Box::new(new)))
 }
 
 /// The registry's image for each tag. Services with one tag get one digest, even if it moves meanwhile.
@@ -106,13 +136,17 @@ pub(super) fn pull(
     before: &Snapshot,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    for change in changes.iter().filter(|change| change.has_new_image()) {
+    // An image without a digest is the built-in one, or each node's own.
+    for change in changes.iter().filter(|it| it.has_new_image() && image_of(&it.new).contains('@'))
+    {
         let (image, manager) = (image_of(&change.new), ctx.client.clone());
         ctx.print_step(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
         let key = key_of(&change.new);
         let ctx = &mut ctx.for_pull(vec![key.to_owned()]);
         let nodes = nodes_of(&change.id, before);
+        // The nodes fetch a loaded image from this one. A pull would first wait for a registry.
         if nodes.is_empty()
+            || has_loaded_tag([&manager].into_iter(), image)
             || nodes.iter().any(|node| pull_pinned(&manager.on_node(node), image, ctx).is_err())
         {
             pull_pinned(&manager, image, ctx).map_err(|error| {
@@ -131,7 +165,8 @@ pub(super) fn pull(
 /// Pulls the previous images that no node has any more, as after `image prune --all`.
 pub(super) fn pull_previous(changes: &[Change], ctx: &mut Context) -> Result<(), CliError> {
     let (nodes, manager) = (nodes::reachable(&ctx.client)?, ctx.client.clone());
-    for image in changes.iter().map(|change| image_of(&change.old)) {
+    let kept = changes.iter().filter(|change| change.scope != Scope::Added);
+    for image in kept.map(|change| image_of(&change.old)).filter(|image| image.contains('@')) {
         if nodes.iter().all(|node| inspect(&node.client, image).is_none()) {
             pull_pinned(&manager, image, ctx).map_err(|error| {
                 plain(

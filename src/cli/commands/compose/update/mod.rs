@@ -1,6 +1,8 @@
-//! `compose update`: moves the deployed services to the newest images of their tags.
+//! `compose update`: moves the deployed services to the newest images of their tags, or to the
+//! revision in a folder.
 //!
 //! ```text
+//! revision  chooses what to do with a folder, and plans whole definitions instead of images
 //! repaired  finishes an earlier update that works by now
 //! plan      finds the outdated services and orders them
 //! images    looks up and pulls their images
@@ -21,6 +23,7 @@ mod monitor;
 mod outages;
 mod plan;
 mod repaired;
+pub(super) mod revision;
 mod updater;
 
 use skep_model::engine::service::Service;
@@ -46,6 +49,14 @@ use crate::update_lock::lock;
 pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     let _lock = lock(&project.name, ctx)?;
     let mut before = fetch(&project.name, ctx)?;
+    if before.services.iter().any(revision::is_marked) {
+        check_request(args, &project.name, &before.services)?;
+        revision::resume(args, &project.name, ctx)?;
+        if args.rollback {
+            return Ok(());
+        }
+        before = fetch(&project.name, ctx)?;
+    }
     repaired::finish(args, &mut before, &mut ctx.for_progress())?;
     check_not_down(args, &project.name, &before.services, ctx)?;
     check_request(args, &project.name, &before.services)?;

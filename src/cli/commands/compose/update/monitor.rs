@@ -13,7 +13,7 @@ use skep_model::image::reference::strip_digest;
 use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
-use super::change::Change;
+use super::change::{Change, Scope};
 use super::outages::Outages;
 use crate::args::compose::Update;
 use crate::attach::signals::{INTERRUPTED, ignore_hangup, on_interrupt};
@@ -30,7 +30,7 @@ use crate::deploy::wait::new_tasks::NewTasks;
 use crate::deploy::wait::progress::Progress;
 use crate::deploy::wait::snapshot::{Snapshot, is_periodic};
 use crate::error::{CliError, error_line, plain, report};
-use crate::images::{NODE_TIMEOUT_SECS, inspect};
+use crate::images::{NODE_TIMEOUT_SECS, has_loaded_tag, inspect};
 use crate::live_view::{self, Mark};
 use crate::output::log_stream::copy_frames;
 use crate::poll::Poller;
@@ -50,6 +50,10 @@ static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 /// hangup does not end it.
 #[expect(clippy::exit, reason = "the main thread may be waiting for a rollback")]
 pub(super) fn handle_signals() -> Result<(), CliError> {
+    static IS_HANDLED: AtomicBool = AtomicBool::new(false);
+    if IS_HANDLED.swap(true, Ordering::Relaxed) {
+        return Ok(());
+    }
     ignore_hangup()?;
     on_interrupt(Box::new(|_, _| {
         if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
@@ -118,10 +122,14 @@ impl<'a> Monitor<'a> {
     /// Call this before the service gets `spec`.
     pub(super) fn add(&mut self, client: &Client, spec: &ServiceSpec) -> Result<(), CliError> {
         let filters = Filters::default().with("service", &spec.name);
+        let earlier = match tasks::fetch(client, &filters) {
+            Err(error) if error.is_not_found() => Vec::new(),
+            result => result?,
+        };
         self.services.push(Watched {
             spec: spec.clone(),
             progress: Progress::new(Goal::Healthy, true, None, &Snapshot::default()),
-            new_tasks: NewTasks::after(tasks::fetch(client, &filters)?),
+            new_tasks: NewTasks::after(earlier),
             ready: None,
             has_run_hooks: false,
         });
@@ -257,7 +265,8 @@ impl Watched {
 pub(super) fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<Problem> {
     for service in change.needs.iter().filter_map(|name| snapshot.service(name)) {
         for task in snapshot.tasks_of(&service.id).filter(|it| it.should_run() && !it.has_ended()) {
-            if task.is_stalled() {
+            // A revision's own constraints may leave a task without a node, and the next may mend that.
+            if task.is_stalled() && (change.scope == Scope::Image || !task.node_id.is_empty()) {
                 return Some(describe(task, service));
             }
             // The leader may not have noticed yet.
@@ -290,10 +299,14 @@ pub(super) fn is_image_at_fault(
             && task.spec.container_spec.iter().any(|container| container.image == image)
             && inspect(&client.on_node(&task.node_id), image).is_some()
     };
-    // The program may need the internet to start.
-    let lookup = client.get_text(&format!("/distribution/{}/json", encode(strip_digest(image))));
+    // The program may need the internet to start. A loaded image has no registry that shows this.
+    let is_offline = || {
+        let lookup =
+            client.get_text(&format!("/distribution/{}/json", encode(strip_digest(image))));
+        matches!(lookup, Err(CliError::Daemon { status: 500.., .. }))
+    };
     Ok(outage(client, change, &Snapshot::fetch(client, project)?).is_none()
-        && !matches!(lookup, Err(CliError::Daemon { status: 500.., .. }))
+        && (has_loaded_tag([client].into_iter(), image) || !is_offline())
         && all.iter().any(has_tried))
 }
 

@@ -11,7 +11,7 @@ use skep_model::label;
 use skep_model::problem::Problem;
 
 use super::change::{Change, Stage};
-use super::images::{self, Lookups};
+use super::images::{self, Loaded, Lookups};
 use super::{data, is_unfinished};
 use crate::args::compose::Update;
 use crate::client::Client;
@@ -45,7 +45,8 @@ pub(super) fn plan(
     before: &Snapshot,
     ctx: &mut Context,
 ) -> Result<UpdatePlan, CliError> {
-    let written = data::written(&ctx.client, &before.services)?;
+    let specs = Vec::from_iter(before.services.iter().map(|service| &service.spec));
+    let written = data::written(&ctx.client, &specs)?;
     let mut planner = Planner {
         args,
         before,
@@ -194,7 +195,28 @@ impl Planner<'_> {
         let old = &service.spec;
         let name = own_name(&old.name);
         let unknown = || Candidate::Held(format!("the lookup of the image of {name} has failed"));
-        let Some(mut new) = self.lookups.newest(old, ctx)? else { return Ok(unknown()) };
+        let loaded = match self.args.loaded {
+            true => images::newer_loaded(&ctx.client, old)?,
+            false => Loaded::None,
+        };
+        let follows_registry = || {
+            !self.args.loaded
+                || images::exemption(&ctx.client, service, self.before, false).is_none()
+        };
+        let is_loaded = matches!(loaded, Loaded::Newer(_));
+        let mut new = match loaded {
+            Loaded::Newer(new) => *new,
+            Loaded::Older if !follows_registry() => {
+                return Ok(Candidate::Held(format!(
+                    "the loaded image of {name} is not a newer one"
+                )));
+            }
+            Loaded::None if !follows_registry() => return Ok(Candidate::Unchanged),
+            Loaded::None | Loaded::Older => match self.lookups.newest(old, ctx)? {
+                Some(new) => new,
+                None => return Ok(unknown()),
+            },
+        };
         if image_of(&new) == image_of(old) {
             return Ok(Candidate::Unchanged);
         }
@@ -218,6 +240,7 @@ impl Planner<'_> {
                 "the new image of {name} has failed before; --retry tries it again"
             ))
         } else if !self.args.retry
+            && !is_loaded
             && is_older(&client, image_of(&new), image_of(old), RegistryWait::Always)
         {
             Candidate::Held(format!(
@@ -258,7 +281,8 @@ impl Planner<'_> {
 
     fn skip_reason(&self, service: &Service, ctx: &Context) -> Option<&'static str> {
         let inactivity = self.inactivity(service).filter(|_| !is_unfinished(service));
-        inactivity.or_else(|| images::exemption(&ctx.client, service, self.before))
+        inactivity
+            .or_else(|| images::exemption(&ctx.client, service, self.before, self.args.loaded))
     }
 
     /// Whether a dependency with `restart: true` changes. Also sets the checksums that `up` expects.
@@ -295,7 +319,11 @@ fn owner_and_tag(image: &str) -> Option<(&str, &str)> {
 }
 
 /// Refuses an image for which `up` would warn about the data, as when its `VOLUME` has moved.
-fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CliError> {
+pub(super) fn check_volumes(
+    client: &Client,
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+) -> Result<(), CliError> {
     let problems = |image_volumes| -> Result<Vec<Problem>, CliError> {
         let mut service = ServicePlan { image_volumes, ..<_>::default() };
         service.desired.spec = old.clone();
@@ -329,10 +357,16 @@ fn check_volumes(client: &Client, old: &ServiceSpec, new: &ServiceSpec) -> Resul
     }
 }
 
-/// The value of [`Change::needs`].
 fn needs(snapshot: &Snapshot, service: &Service) -> BTreeSet<String> {
-    closure(vec![service.spec.name.clone()], &|name| {
-        let direct = snapshot.service(name).map(|service| dependencies(&service.spec));
-        direct.into_iter().flatten().map(|dependency| dependency.service).collect()
+    needs_among(&service.spec.name, &|name| Some(&snapshot.service(name)?.spec))
+}
+
+/// The value of [`Change::needs`], if `find` returns the specs of the project's services.
+pub(super) fn needs_among<'a>(
+    name: &str,
+    find: &dyn Fn(&str) -> Option<&'a ServiceSpec>,
+) -> BTreeSet<String> {
+    closure(vec![name.to_owned()], &|name| {
+        find(name).into_iter().flat_map(dependencies).map(|dependency| dependency.service).collect()
     })
 }

@@ -2,13 +2,16 @@
 //!
 //! The services without data come first, so that their failure costs no restore. None of them
 //! depends on a service with data.
+//!
+//! A revision uses the same steps with whole definitions. [`super::revision`] decides what follows an
+//! attempt, and always plans a rollback from the cluster's state.
 
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;
 use skep_model::problem::Problem;
 use skep_model::update_labels::{RestorePoints, UpdateLabels};
 
-use super::change::{Change, Stage, edit, edit_labels};
+use super::change::{Change, Scope, Stage, edit_labels};
 use super::monitor::{self, Monitor};
 use super::outages::Outages;
 use super::{choices, data, images, is_unfinished};
@@ -16,7 +19,7 @@ use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
 use crate::context::Context;
 use crate::credentials::registry_auth;
-use crate::deploy::apply::hooks;
+use crate::deploy::apply::{failed_to, hooks, stop};
 use crate::deploy::cluster;
 use crate::deploy::spec::image_of;
 use crate::deploy::spec::key_of;
@@ -27,11 +30,15 @@ use crate::images::move_tags;
 use crate::live_view::Mark;
 use crate::message::with_own_names;
 
+/// Fails if another command has taken over. It is called before each write to a service or its data.
+pub(super) type Fence<'a> = &'a dyn Fn() -> Result<(), CliError>;
+
 pub(super) struct Updater<'a> {
     args: &'a Update,
     project: &'a str,
     before: &'a Snapshot,
     pub changes: Vec<Change>,
+    pub fence: Fence<'a>,
     points: RestorePoints,
     ctx: Context,
 }
@@ -45,12 +52,17 @@ impl<'a> Updater<'a> {
         changes: Vec<Change>,
         ctx: Context,
     ) -> Result<Self, CliError> {
-        let points = changes.iter().flat_map(|it| it.new.update_labels().restore_points).collect();
-        let updater = Self { args, project, before, changes, points, ctx };
-        if args.restore_data {
-            updater.standbys(Change::has_new_image)?;
+        let points = data::recorded_points(before);
+        let updater = Self { args, project, before, changes, fence: &|| Ok(()), points, ctx };
+        if args.restore_data && !updater.follows_migration() {
+            updater.standbys(Change::has_new_program)?;
         }
         Ok(updater)
+    }
+
+    /// A new restore point would then have data that the previous revision may not read.
+    fn follows_migration(&self) -> bool {
+        self.changes.iter().any(|change| change.has_migrated)
     }
 
     fn standbys(&self, matches: fn(&Change) -> bool) -> Result<Vec<Standby>, CliError> {
@@ -59,13 +71,19 @@ impl<'a> Updater<'a> {
         data::standbys(&self.ctx.client, &names, &self.points)
     }
 
-    pub(super) fn run(&mut self) -> Result<(), CliError> {
+    /// Pulls the images, and changes nothing else. Returns the monitor for [`Self::apply`].
+    pub(super) fn prepare(&mut self) -> Result<Monitor<'a>, CliError> {
         self.check_cluster()?;
         images::pull(&self.changes, self.before, &mut self.ctx)?;
         self.check_cluster()?;
         monitor::handle_signals()?;
         let mut monitor = Monitor::new(self.project, self.args);
         monitor.outages = Some(Outages::watch(&self.ctx.client)?);
+        Ok(monitor)
+    }
+
+    pub(super) fn run(&mut self) -> Result<(), CliError> {
+        let mut monitor = self.prepare()?;
         let Err(error) = self.apply(&mut monitor) else { return self.finish() };
         report(Err(error));
         if let (Some(name), Some(outages)) = (&monitor.failed, &mut monitor.outages) {
@@ -113,14 +131,17 @@ impl<'a> Updater<'a> {
         Ok(())
     }
 
-    fn apply(&mut self, monitor: &mut Monitor<'_>) -> Result<(), CliError> {
-        self.update(|change| change.data.is_empty(), monitor)?;
-        if self.args.restore_data {
-            let standbys = self.standbys(Change::has_new_image)?;
-            self.stop(|change| change.has_new_image() && !change.data.is_empty())?;
+    pub(super) fn apply(&mut self, monitor: &mut Monitor<'_>) -> Result<(), CliError> {
+        self.stop(|change| change.stops_first)?;
+        self.update(|change| change.data.is_empty() && change.scope != Scope::Dropped, monitor)?;
+        if self.follows_migration() {
+            self.keep_points_if_complete()?;
+        } else if self.args.restore_data {
+            let standbys = self.standbys(Change::has_new_program)?;
+            self.stop(|change| change.has_new_program() && !change.data.is_empty())?;
             self.create_points(&standbys)?;
         } else if !self.before.services.iter().any(is_unfinished)
-            && let Ok(standbys) = self.standbys(Change::has_new_image)
+            && let Ok(standbys) = self.standbys(Change::has_new_program)
         {
             // These points only give the user another choice after a failure.
             report(self.create_points(&standbys));
@@ -128,7 +149,22 @@ impl<'a> Updater<'a> {
         self.update(|change| !change.data.is_empty(), monitor)
     }
 
+    /// The points of an earlier attempt also serve the services that start now, if they have all their data.
+    fn keep_points_if_complete(&mut self) -> Result<(), CliError> {
+        let standbys = data::with_points(&self.ctx.client, &self.points)?.unwrap_or_default();
+        let changed = self.changes.iter().filter(|change| change.has_new_program());
+        let mut names = changed.flat_map(|change| &change.data);
+        let is_known = |standby: &Standby, name| {
+            standby.covers(name) || standby.excluded.iter().any(|outer| outer.contains(name))
+        };
+        if !names.all(|name| standbys.iter().any(|standby| is_known(standby, name))) {
+            self.points.clear();
+        }
+        Ok(())
+    }
+
     fn create_points(&mut self, standbys: &[Standby]) -> Result<(), CliError> {
+        (self.fence)()?;
         let points =
             standbys.iter().map(|it| Ok((it.id.clone(), data::create_point(it, &mut self.ctx)?)));
         self.points = points.collect::<Result<_, CliError>>()?;
@@ -159,7 +195,11 @@ impl<'a> Updater<'a> {
             for index in batch {
                 self.changes[index].stage = Stage::Started;
                 let change = &self.changes[index];
-                let verb = if change.has_new_image() { "Updating" } else { "Restarting" };
+                let verb = match change.scope {
+                    Scope::Added => "Creating",
+                    Scope::Image if !change.has_new_image() => "Restarting",
+                    _ => "Updating",
+                };
                 announce(&mut self.ctx, verb, change)?;
                 self.start(change, &change.new, monitor)?;
             }
@@ -168,50 +208,89 @@ impl<'a> Updater<'a> {
         Ok(())
     }
 
-    /// Starts new tasks with the image of `target`.
+    /// Starts new tasks with the image or the definition of `target`.
     fn start(
         &self,
         change: &Change,
         target: &ServiceSpec,
         monitor: &mut Monitor<'_>,
     ) -> Result<(), CliError> {
-        let ctx = &mut self.ctx.for_progress();
-        monitor.add(&ctx.client, target)?;
-        hooks::before_stop(ctx, target)?;
-        let login = registry_auth::header_or_warn(ctx, image_of(target))?;
-        edit(&ctx.client.with_registry_auth(login.as_deref()), change.name(), &|spec| {
+        monitor.add(&self.ctx.client, target)?;
+        let written = self.write(change, target, &|spec| {
             // A restart would run a scheduled job outside its schedule.
-            if image_of(spec) == image_of(target) && spec.schedule.is_empty() {
+            let is_restart = image_of(spec) == image_of(target) && spec.schedule.is_empty();
+            if is_restart && change.scope == Scope::Image {
                 spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
             }
-            change.set_image(spec, target);
+            change.apply(spec, target);
             spec.stopped = false;
             self.record_points(change, spec);
-        })
+        });
+        // The manager would refuse this definition at every later attempt too.
+        if change.scope != Scope::Image
+            && matches!(written, Err(CliError::Daemon { status: 400 | 409, .. }))
+        {
+            monitor.failed = Some(change.name().to_owned());
+        }
+        written.map_err(failed_to("update", "service", change.name()))
+    }
+
+    /// Runs the hooks of the containers that `target` replaces, and then applies `modify`.
+    fn write(
+        &self,
+        change: &Change,
+        target: &ServiceSpec,
+        modify: &dyn Fn(&mut ServiceSpec),
+    ) -> Result<(), CliError> {
+        let ctx = &mut self.ctx.for_progress();
+        let other = if *target == change.new { &change.old } else { &change.new };
+        let keeps_tasks =
+            change.scope == Scope::Definition && other.task_template == target.task_template;
+        if !change.id.is_empty() && !keeps_tasks {
+            hooks::before_stop(ctx, other)?;
+        }
+        let login = registry_auth::header_or_warn(ctx, image_of(target))?;
+        (self.fence)()?;
+        change.write(&ctx.client.with_registry_auth(login.as_deref()), modify)
     }
 
     fn record_points(&self, change: &Change, spec: &mut ServiceSpec) {
-        if !self.points.is_empty() && change.may_have_migrated() {
-            UpdateLabels::edit(&mut spec.labels, |it| it.restore_points.clone_from(&self.points));
+        if !change.may_have_migrated() || change.has_migrated {
+            return;
         }
+        let is_restorable = !self.follows_migration() || !self.points.is_empty();
+        let restores_data = self.args.restore_data && is_restorable;
+        UpdateLabels::edit(&mut spec.labels, |it| {
+            if !self.points.is_empty() {
+                it.restore_points.clone_from(&self.points);
+            }
+            it.revision_step.iter_mut().for_each(|step| step.restores_data = restores_data);
+        });
     }
 
     /// Stops services before their dependencies. They get their new images now, because each later
     /// change would add a restore point, and only the last two outlast the history's size limit.
     fn stop(&mut self, matches: fn(&Change) -> bool) -> Result<(), CliError> {
-        for change in self.changes.iter_mut().rev().filter(|change| matches(change)) {
-            announce(&mut self.ctx, "Stopping", change)?;
-            hooks::before_stop(&mut self.ctx, &change.new)?;
-            if change.stage == Stage::Planned {
-                change.stage = Stage::Stopped;
+        for index in self.batches(matches).concat().into_iter().rev() {
+            if self.changes[index].stage == Stage::Planned {
+                self.changes[index].stage = Stage::Stopped;
             }
-            edit(&self.ctx.client, change.name(), &|spec| {
-                change.set_image(spec, &change.new);
-                spec.stopped = true;
-            })?;
-            wait_until_stopped(&mut self.ctx, self.project, |id| id == change.id)?;
+            let change = &self.changes[index];
+            if !change.id.is_empty() {
+                announce(&mut self.ctx, "Stopping", change)?;
+            }
+            self.stop_with(change, &change.new)?;
         }
         Ok(())
+    }
+
+    fn stop_with(&self, change: &Change, target: &ServiceSpec) -> Result<(), CliError> {
+        let written = self.write(change, target, &|spec| {
+            change.apply(spec, target);
+            spec.stopped = true;
+        });
+        written.map_err(failed_to("stop", "service", change.name()))?;
+        wait_until_stopped(&mut self.ctx.for_progress(), self.project, |id| id == change.id)
     }
 
     fn finish(&self) -> Result<(), CliError> {
@@ -267,19 +346,54 @@ impl<'a> Updater<'a> {
 
     fn roll_back(&mut self) -> Result<(), CliError> {
         if self.args.restore_data && self.changes.iter().any(Change::may_have_migrated) {
-            self.restore_data()?;
+            self.restore_data(&self.standbys(Change::may_have_migrated)?)?;
         }
         self.revert(|change| change.stage != Stage::Planned)?;
         self.ctx.print_error("The services have their previous images.")
     }
 
+    /// Gives the services of a revision their previous definitions, and removes the added ones. The
+    /// caller ends the revision, even if the previous definitions do not work either.
+    pub(super) fn roll_back_revision(&mut self) -> Result<(), CliError> {
+        images::pull_previous(&self.changes, &mut self.ctx)?;
+        if self.args.restore_data && self.follows_migration() {
+            let standbys = data::with_points(&self.ctx.client, &self.points)?;
+            self.restore_data(&standbys.ok_or_else(|| plain("the restore points are gone"))?)?;
+        }
+        // From here on, a repeated rollback must not restore the data again.
+        for change in self.changes.iter_mut().filter(|change| change.has_migrated) {
+            change.has_migrated = false;
+            (self.fence)()?;
+            edit_labels(&self.ctx.client, change.name(), &|it| {
+                it.revision_step.iter_mut().for_each(|step| step.has_migrated = false);
+                it.restore_points.clear();
+            })?;
+        }
+        let added = Vec::from_iter(self.changes.extract_if(.., |it| it.scope == Scope::Added));
+        if !added.is_empty() {
+            (self.fence)()?;
+            let services = added.iter().filter_map(|change| self.before.service(change.name()));
+            stop::remove(&mut self.ctx, self.project, &Vec::from_iter(services), None)?;
+        }
+        for change in self.changes.iter().filter(|change| change.stops_first) {
+            self.stop_with(change, &change.old)?;
+        }
+        let (written, recovered) = self.start_previous(|_| true);
+        report(
+            recovered
+                .map_err(|it| plain(it.problem().prefixed("the previous revision fails too: "))),
+        );
+        written
+    }
+
     /// Leaves the services with data stopped, so that no new image sees the restored data.
-    fn restore_data(&mut self) -> Result<(), CliError> {
+    fn restore_data(&mut self, standbys: &[Standby]) -> Result<(), CliError> {
         let mut requests = Vec::new();
-        for standby in self.standbys(Change::may_have_migrated)? {
-            requests.push(data::plan_restore(&self.ctx.client, &standby, &self.points)?);
+        for standby in standbys {
+            requests.push(data::plan_restore(&self.ctx.client, standby, &self.points)?);
         }
         self.stop(Change::may_have_migrated)?;
+        (self.fence)()?;
         requests.iter().try_for_each(|request| data::restore(request, &mut self.ctx))?;
         // The restore has restarted the dependencies that the update does not change.
         let mut monitor = Monitor::for_rollback(self.project, self.args);
@@ -293,19 +407,30 @@ impl<'a> Updater<'a> {
         Ok(())
     }
 
-    /// Starts the previous images. A service that does not recover keeps no other one down, but
-    /// leaves the update unfinished.
-    fn revert(&mut self, matches: fn(&Change) -> bool) -> Result<(), CliError> {
-        let mut result = Ok(());
+    /// Starts the previous specs. A service that does not recover keeps no other one down. Returns the
+    /// result of the writes, and that of the waits.
+    fn start_previous(
+        &mut self,
+        matches: fn(&Change) -> bool,
+    ) -> (Result<(), CliError>, Result<(), CliError>) {
+        let (mut written, mut recovered) = (Ok(()), Ok(()));
         for batch in self.batches(matches) {
             let mut monitor = Monitor::for_rollback(self.project, self.args);
             for change in batch.into_iter().map(|index| &self.changes[index]) {
                 report(announce(&mut self.ctx, "Rolling back", change));
-                result = result.and(self.start(change, &change.old, &mut monitor));
+                written = written.and(self.start(change, &change.old, &mut monitor));
             }
-            result = result.and(monitor.wait(&mut self.ctx));
+            recovered = recovered.and(monitor.wait(&mut self.ctx));
         }
-        result.map_err(|error| plain(error.problem().prefixed("the rollback has failed: ")))?;
+        (written, recovered)
+    }
+
+    /// Returns to the previous images. The update stays unfinished unless they work.
+    fn revert(&mut self, matches: fn(&Change) -> bool) -> Result<(), CliError> {
+        let (written, recovered) = self.start_previous(matches);
+        written
+            .and(recovered)
+            .map_err(|error| plain(error.problem().prefixed("the rollback has failed: ")))?;
         let mut reverted = self.changes.iter().filter(|change| matches(change));
         let previous = reverted.clone().filter(|it| it.has_new_image()).map(|it| image_of(&it.old));
         move_tags(&previous.collect(), &self.ctx);

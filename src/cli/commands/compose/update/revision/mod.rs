@@ -1,0 +1,282 @@
+//! `compose update --from`: applies the revision in a folder, and undoes it as a whole if it fails.
+//!
+//! ```text
+//! steps    performs each action
+//! changes  turns a plan, or the marked services, into the updater's changes
+//! folder   reads and verifies the folder, and loads its images
+//! claim    owns the attempt in the project's record
+//! action   chooses the next action
+//! ```
+//!
+//! The command repeats one loop: read the record and the services, choose an action, claim the
+//! attempt, act. A failure and a power cut therefore lead to the same rollback.
+//!
+//! **Invariant:** each write of a definition also marks the service, whose previous spec is then that
+//! of the current revision. The record's change to `Accepted` is the commit point: the next run rolls
+//! back before it, and cleans up after it.
+
+mod action;
+mod changes;
+mod claim;
+mod folder;
+mod steps;
+
+use std::time::{Duration, Instant};
+
+use skep_model::engine::service::Service;
+use skep_model::label;
+use skep_model::problem::{Problem, argument};
+use skep_model::revision::{LEVEL, Revisions};
+
+use self::action::{Action, Journal, Situation, Verdict};
+use self::claim::{Claim, Owner};
+use self::folder::Folder;
+use self::steps::{Outcome, Steps};
+use super::{fetch, is_unfinished, monitor};
+use crate::args::compose::Update;
+use crate::attach::signals::INTERRUPTED;
+use crate::client::data::feature_level;
+use crate::context::Context;
+use crate::deploy::load::LoadOptions;
+use crate::error::{CliError, plain, report};
+use crate::message::command_line;
+use crate::update_lock::lock;
+
+/// The time between two looks at another manager's attempt, or at the nodes of a rollback.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+const STANDBY_SUBJECT: &str = "the nodes of the data and its standby";
+
+/// Whether an unfinished revision has written this service.
+pub(super) fn is_marked(service: &Service) -> bool {
+    label::REVISION_STEP.is_set(&service.spec.labels)
+}
+
+pub(crate) fn apply_folder(
+    args: &Update,
+    directory: &str,
+    files: LoadOptions,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    check_flags(args, &files)?;
+    let folder = Folder::read(directory, files, &ctx.client)?;
+    if feature_level(&ctx.client)? < LEVEL {
+        let problem = Problem::new(format!("--from needs feature level {LEVEL}"));
+        return Err(plain(problem.run("see", "skep help upgrading")));
+    }
+    let _lock = lock(&folder.stack.name, ctx)?;
+    Run::new(args, &folder.stack.name, Some(&folder), ctx)?.finish(ctx)
+}
+
+/// Ends an unfinished revision for an update without a folder, which holds the lock.
+pub(super) fn resume(args: &Update, project: &str, ctx: &mut Context) -> Result<(), CliError> {
+    if args.dry_run {
+        let problem = Problem::new(format!("a revision of project {project} is unfinished"));
+        return Err(plain(problem.advise("run this command without --dry-run")));
+    }
+    Run::new(args, project, None, ctx)?.finish(ctx)
+}
+
+fn check_flags(args: &Update, files: &LoadOptions) -> Result<(), CliError> {
+    if args.dry_run {
+        let problem = Problem::new("--from has no dry run");
+        return Err(plain(problem.run("in the folder, run", "skep compose up --dry-run")));
+    }
+    if args.rollback || args.loaded || !args.services.is_empty() {
+        return Err(plain("--from cannot be combined with --rollback, --loaded or service names"));
+    }
+    if !files.files.is_empty() || !files.env_files.is_empty() || files.project_directory.is_some() {
+        return Err(plain(
+            "--from reads only its folder: leave out -f, --env-file and --project-directory, and \
+             set COMPOSE_FILE in the folder's .env",
+        ));
+    }
+    if args.wait_timeout == 0 {
+        return Err(plain("--wait-timeout must be at least 1"));
+    }
+    Ok(())
+}
+
+/// One run of the command.
+struct Run<'a> {
+    steps: Steps<'a>,
+    /// Of this run's own attempt. It makes at most one.
+    outcome: Option<Outcome>,
+    /// What the run is waiting for, and since when.
+    waiting: Option<(String, Instant)>,
+}
+
+impl<'a> Run<'a> {
+    fn new(
+        args: &'a Update,
+        project: &'a str,
+        folder: Option<&'a Folder>,
+        ctx: &Context,
+    ) -> Result<Self, CliError> {
+        let claim = Claim::new(&ctx.client, project)?;
+        let steps = Steps { args, project, folder, claim, plan: None };
+        Ok(Self { steps, outcome: None, waiting: None })
+    }
+
+    fn finish(mut self, ctx: &mut Context) -> Result<(), CliError> {
+        loop {
+            match self.step(ctx) {
+                Ok(Some((verdict, revisions))) => return self.conclude(verdict, &revisions, ctx),
+                Ok(None) if !monitor::is_interrupted() || self.waiting.is_none() => {}
+                Ok(None) => return Err(CliError::Status(INTERRUPTED)),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Performs one action. Returns the verdict once there is none.
+    fn step(&mut self, ctx: &mut Context) -> Result<Option<(Verdict, Revisions)>, CliError> {
+        let Steps { args, project, folder, ref claim, .. } = self.steps;
+        let seen = claim.revisions()?;
+        match claim.other_owner(&seen)? {
+            Owner::None => {}
+            Owner::Unknown(text) if self.has_waited_for(&text) => {
+                let problem = Problem::new(format!("gave up waiting for {text}"));
+                return Err(plain(problem.run("see", "skep check --cluster")));
+            }
+            Owner::Running(text) | Owner::Unknown(text) => return self.wait(text, ctx),
+        }
+        let before = fetch(project, ctx)?;
+        let journal = match changes::journal(args, &before, &ctx.client)? {
+            // The longer the services run meanwhile, the more writes a restore would remove.
+            Journal::Blocked if self.has_waited_for(STANDBY_SUBJECT) => Journal::Irreversible,
+            journal => journal,
+        };
+        // The other command may have ended between these reads.
+        if (seen.attempt.is_some() || journal != Journal::Empty) && claim.revisions()? != seen {
+            return Ok(None);
+        }
+        let has_failed = self.outcome.is_some_and(|it| it != Outcome::Works);
+        let situation = Situation {
+            revisions: &seen,
+            wanted: folder
+                .map(|it| it.revision)
+                .filter(|_| !has_failed && !monitor::is_interrupted()),
+            journal,
+            has_services: !before.services.is_empty(),
+            is_retry: args.retry && self.outcome.is_none(),
+        };
+        let action = match situation.next_action() {
+            Action::End(verdict) => return Ok(Some((verdict, seen))),
+            Action::Wait => return self.wait(STANDBY_SUBJECT.to_owned(), ctx),
+            action => action,
+        };
+        self.waiting = None;
+        if action == Action::Apply
+            && before.services.iter().any(|it| is_unfinished(it) && !is_marked(it))
+        {
+            let command = format!("skep compose -p {} update", argument(project));
+            let problem =
+                Problem::new(format!("an update of the images of {project} is unfinished"));
+            return Err(plain(problem.run("end it first with", command)));
+        }
+        let outcome = self.steps.perform(action, &seen, &before, ctx)?;
+        self.outcome = self.outcome.or(outcome);
+        Ok(None)
+    }
+
+    /// Whether the wait for this has reached `--wait-timeout`.
+    fn has_waited_for(&self, subject: &str) -> bool {
+        self.waiting.as_ref().is_some_and(|(current, since)| {
+            current == subject && since.elapsed().as_secs() >= self.steps.args.wait_timeout
+        })
+    }
+
+    fn wait<T>(&mut self, subject: String, ctx: &mut Context) -> Result<Option<T>, CliError> {
+        if self.waiting.as_ref().is_none_or(|(old, _)| *old != subject) {
+            ctx.print_error(&format!("Waiting for {subject}"))?;
+            self.waiting = Some((subject, Instant::now()));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        Ok(None)
+    }
+
+    /// Says what the project runs, and sets the exit status.
+    fn conclude(
+        &self,
+        verdict: Verdict,
+        revisions: &Revisions,
+        ctx: &mut Context,
+    ) -> Result<(), CliError> {
+        let Steps { project, folder, .. } = self.steps;
+        let wanted = folder.map_or(0, |it| it.revision.number);
+        let current = match revisions.current {
+            Some(current) => format!("revision {}", current.number),
+            None => "its previous definitions".to_owned(),
+        };
+        let from = folder.map_or_else(|| "DIR".to_owned(), |it| argument(&it.files.directory));
+        let flag = if self.steps.args.restore_data { " --restore-data" } else { "" };
+        let retry = format!("skep compose update --from {from}{flag} --retry");
+        let compose = format!("skep compose -p {}", argument(project));
+        let problem = match (verdict, self.outcome) {
+            (Verdict::Unfinished, _) => self.choices(revisions, &retry, ctx)?,
+            (_, Some(Outcome::Works)) => {
+                return ctx.print_line(&format!("Project {project} runs {current}"));
+            }
+            (Verdict::Failed, _) | (_, Some(Outcome::Failed)) => {
+                Problem::new(format!("revision {wanted} has failed, and {project} runs {current}"))
+                    .run("send a newer one, or run", retry)
+            }
+            (_, Some(Outcome::Disturbed)) => Problem::new(format!(
+                "revision {wanted} was not applied, and does not count as failed"
+            ))
+            .advise("the next run tries it again"),
+            (Verdict::Conflict, None) => {
+                Problem::new(format!("project {project} has revision {wanted} with other files"))
+                    .advise("raise x-skep.revision in this folder, or finish copying it")
+            }
+            (Verdict::Down, None) => Problem::new(format!("project {project} is down"))
+                .mention("start it with", "skep compose up -d")
+                .mention(
+                    format!(" in the folder of {current}, or delete it with"),
+                    format!("{compose} down --volumes"),
+                ),
+            (Verdict::Older { newest }, None) => {
+                let text = format!("Nothing to do: revision {wanted} is older than {newest}");
+                return ctx.for_progress().print_line(&text);
+            }
+            (Verdict::Current, None) => {
+                let text = format!("Nothing to do: project {project} has {current}");
+                return ctx.for_progress().print_line(&text);
+            }
+            (Verdict::NoFolder, None) => return Ok(()),
+        };
+        if monitor::is_interrupted() {
+            report(Err(plain(problem)));
+            return Err(CliError::Status(INTERRUPTED));
+        }
+        Err(plain(problem))
+    }
+
+    /// The commands that end a revision which this run cannot roll back.
+    fn choices(
+        &self,
+        revisions: &Revisions,
+        retry: &str,
+        ctx: &Context,
+    ) -> Result<Problem, CliError> {
+        let project = self.steps.project;
+        let compose = format!("skep compose -p {}", argument(project));
+        let mut text = format!(
+            ". Send a newer revision, or choose:\nTry it again:\n{}\nReturn to the previous revision, \
+             if that can read the current data:\n{}",
+            command_line(retry),
+            command_line(&format!("{compose} update --rollback"))
+        );
+        if changes::restore_points(&fetch(project, ctx)?, &ctx.client)?.is_some() {
+            text += &format!(
+                "\nReturn to the previous revision and its data, and lose the writes since then:\n{}",
+                command_line(&format!("{compose} update --rollback --restore-data"))
+            );
+        }
+        let number = revisions.unfinished().map(|it| format!(" {}", it.number)).unwrap_or_default();
+        let cause = format!("Revision{number} is unfinished, and may have changed the data");
+        let problem = Problem::new(cause).separated_by(". ");
+        Ok(problem.mention("See", format!("{compose} logs")).advise(text))
+    }
+}

@@ -1,0 +1,125 @@
+//! Identifies the revision of a folder, and keeps `compose up` in agreement with the project's record.
+//! `compose update --from` applies revisions.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use skep_base::collections::BTreeMap;
+use skep_compose::stack::Stack;
+use skep_model::engine::project::ProjectFiles;
+use skep_model::engine::service::Service;
+use skep_model::label;
+use skep_model::problem::{Problem, argument};
+use skep_model::revision::{AttemptPhase, Revision, Revisions};
+use skep_model::update_labels::UpdateLabels;
+
+use super::cluster;
+use crate::client::project::ProjectClient;
+use crate::client::{Client, services};
+use crate::error::{CliError, plain};
+
+const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
+
+/// The size of each entry of a folder's `images`.
+pub(crate) type ImageFiles = BTreeMap<PathBuf, u64>;
+
+pub(crate) fn image_files(directory: &Path) -> Result<ImageFiles, CliError> {
+    let images = directory.join("images");
+    let error = |path: &Path, source| CliError::File { path: path.display().to_string(), source };
+    let entries = match images.read_dir() {
+        Err(it) if matches!(it.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(ImageFiles::new());
+        }
+        entries => entries.map_err(|source| error(&images, source))?,
+    };
+    let mut files = ImageFiles::new();
+    for entry in entries {
+        let path = entry.map_err(|source| error(&images, source))?.path();
+        let size = path.metadata().map_err(|source| error(&path, source))?.len();
+        files.insert(path, size);
+    }
+    Ok(files)
+}
+
+/// Hidden files do not count, because macOS and rsync create some beside an archive.
+pub(crate) fn is_archive(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    !name.starts_with('.') && ARCHIVE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// `None` if the file has no revision. `files` are those from which `stack` was loaded.
+pub(crate) fn of_folder(stack: &Stack, files: &ProjectFiles) -> Result<Option<Revision>, CliError> {
+    let Some(number) = stack.revision else { return Ok(None) };
+    let mut checksum = files.checksum();
+    for (path, size) in image_files(Path::new(&files.directory))? {
+        if is_archive(&path) {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            checksum = checksum.wrapping_add(crc32fast::hash(format!("{name}\0{size}").as_bytes()));
+        }
+    }
+    Ok(Some(Revision { number, checksum }))
+}
+
+/// Refuses an `up` that would downgrade the project, repeat a failure or disturb a rollback.
+pub(crate) fn check_deploy(
+    project: &str,
+    wanted: Option<Revision>,
+    revisions: &Revisions,
+) -> Result<(), CliError> {
+    let name = argument(project);
+    let attempt = revisions.attempt.as_ref().filter(|it| it.phase != AttemptPhase::First);
+    let newest = revisions.unfinished().or(revisions.current).map_or(0, |it| it.number);
+    let problem = match (attempt, wanted) {
+        (Some(attempt), _) => {
+            Problem::new(format!("revision {} is unfinished", attempt.revision.number))
+                .mention("wait for it, or run", format!("skep compose -p {name} update --rollback"))
+        }
+        (None, Some(wanted)) if wanted.number < newest => Problem::new(format!(
+            "this folder has revision {}, and project {project} has {newest}",
+            wanted.number
+        ))
+        .mention("get its files with", format!("skep compose checkout --force -o . {name}")),
+        (None, Some(wanted)) if revisions.failed.contains(&wanted) => {
+            Problem::new(format!("revision {} has failed", wanted.number))
+                .mention("try it again with", "skep compose update --from . --retry")
+        }
+        (None, _) => return Ok(()),
+    };
+    Err(plain(problem.advise(", or add --trust-folder")))
+}
+
+/// Ends an unfinished revision without a rollback, because the user deploys other files.
+pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
+    if ProjectClient::new(client, project, &[]).revisions()?.attempt.is_none() {
+        return Ok(());
+    }
+    edit(client, project, &|revisions| revisions.attempt = None)?;
+    for service in cluster::list::<Service>(client, "/services", project)? {
+        services::edit(client, &service.id, &mut |Service { spec, .. }| {
+            let is_marked = label::REVISION_STEP.is_set(&spec.labels);
+            UpdateLabels::edit(&mut spec.labels, UpdateLabels::finish);
+            Ok(is_marked)
+        })?;
+    }
+    Ok(())
+}
+
+/// Records that `up` deploys this revision.
+pub(super) fn record_deploy(client: &Client, project: &str, new: Revision) -> Result<(), CliError> {
+    edit(client, project, &|revisions| {
+        revisions.set_current(new);
+        revisions.attempt.take_if(|it| it.phase == AttemptPhase::First);
+        revisions.lacks_files = false;
+    })
+}
+
+fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) -> Result<(), CliError> {
+    let record = ProjectClient::new(client, project, &[]);
+    let old = record.revisions()?;
+    let mut new = old.clone();
+    change(&mut new);
+    if new == old || record.swap_revisions(old, new)? {
+        return Ok(());
+    }
+    Err(plain(format!("another command is updating project {project}: try again when it ends")))
+}

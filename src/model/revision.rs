@@ -1,0 +1,134 @@
+//! The revisions of a project that `compose update --from` manages. The project's record stores these
+//! types, and the API uses them too.
+//!
+//! **Invariant:** every change is a compare-and-swap, so at most one node has the [`Attempt`].
+
+use serde::{Deserialize, Serialize};
+use skep_base::time::Span;
+
+/// The feature level from which the managers know revisions.
+pub const LEVEL: u32 = 13;
+
+/// The shortest delay of an automatic failover while a revision may need a restore point. A promotion
+/// deletes that point, so the data's node gets the time for a reboot.
+pub const FAILOVER_DELAY_MIN: Span = Span::from_secs(300);
+
+/// The prefix of the [`lock_name`] of `compose update`.
+pub const UPDATE_LOCK_PREFIX: &str = "skep-update-";
+
+/// The most failed revisions in a record. A further one replaces the lowest.
+const FAILED_MAX: usize = 16;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Revision {
+    pub number: u64,
+    /// Of the folder's files, and of the names and sizes of its archives.
+    pub checksum: u32,
+}
+
+crate::named_enum! {
+    AttemptPhase {
+        /// No revision has worked yet, so there is nothing to roll back to.
+        #[default]
+        First = "first",
+        Applying = "applying",
+        /// The revision is current, and only the clean-up is left.
+        Accepted = "accepted",
+    }
+}
+
+/// A revision that a node has begun to apply. It stays in the record if the command dies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Attempt {
+    pub revision: Revision,
+    pub phase: AttemptPhase,
+    /// The ID of the node whose command may write.
+    pub node: String,
+    /// `KIND NAME` of each network, secret and config that a rollback removes.
+    pub created: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Revisions {
+    pub current: Option<Revision>,
+    /// Sorted, and newer than the current one. Other files under the same number have not failed,
+    /// so a folder that was incomplete does not use up its number.
+    pub failed: Vec<Revision>,
+    pub attempt: Option<Attempt>,
+    /// The files and the standbys of the current revision are not stored yet. That needs its folder.
+    pub lacks_files: bool,
+}
+
+/// Replaces `old` by `new`, and fails if the record has anything else.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct RevisionsSwap {
+    pub old: Revisions,
+    pub new: Revisions,
+}
+
+crate::json_keys!(@reflect Revision { number, checksum });
+crate::json_keys!(@reflect Attempt { revision, phase, node, created });
+crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files });
+crate::json_keys!(@reflect RevisionsSwap { old, new });
+
+impl Revisions {
+    pub fn set_current(&mut self, revision: Revision) {
+        self.current = Some(revision);
+        self.failed.retain(|failed| failed.number > revision.number);
+    }
+
+    pub fn add_failed(&mut self, revision: Revision) {
+        if let Err(index) = self.failed.binary_search(&revision) {
+            self.failed.insert(index, revision);
+        }
+        self.failed.drain(..self.failed.len().saturating_sub(FAILED_MAX));
+    }
+
+    /// The revision of which some services may have the definitions, beside the current one's.
+    #[must_use]
+    pub fn unfinished(&self) -> Option<Revision> {
+        let attempt = self.attempt.as_ref()?;
+        (attempt.phase != AttemptPhase::Accepted).then_some(attempt.revision)
+    }
+
+    /// As in `7 (8 failed)`. Empty for a project without revisions.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let current = self.current.map(|it| it.number.to_string());
+        let (next, state) = match (self.unfinished(), self.failed.last()) {
+            (Some(next), _) => (next, "unfinished"),
+            (None, Some(next)) => (*next, "failed"),
+            (None, None) => return current.unwrap_or_default(),
+        };
+        format!("{} ({} {state})", current.as_deref().unwrap_or("none"), next.number)
+    }
+}
+
+/// The name of the abstract socket that a command binds on its machine while it works on a project.
+#[must_use]
+pub fn lock_name(prefix: &str, node: &str, project: &str) -> String {
+    format!("{prefix}{node}-{project:.63}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_revisions_are_bounded_and_end_with_a_newer_one() {
+        let revision = |number| Revision { number, checksum: 0 };
+        let mut revisions = Revisions::default();
+        assert_eq!(revisions.summary(), "");
+        (1..=20).chain([20, 7]).for_each(|number| revisions.add_failed(revision(number)));
+        assert_eq!(revisions.failed, Vec::from_iter((5..=20).map(revision)));
+        assert_eq!(revisions.summary(), "none (20 failed)");
+        revisions.set_current(revision(19));
+        assert_eq!(revisions.failed, [revision(20)]);
+        revisions.attempt = Some(Attempt { revision: revision(21), ..Attempt::default() });
+        assert_eq!(revisions.summary(), "19 (21 unfinished)");
+    }
+}
