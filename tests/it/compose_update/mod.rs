@@ -2,6 +2,7 @@
 
 mod images;
 mod platforms;
+mod revisions;
 
 use std::fs;
 use std::process::{Child, Stdio};

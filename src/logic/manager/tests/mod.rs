@@ -33,6 +33,7 @@ mod older_store;
 mod problems;
 mod projects;
 mod replacement;
+mod revisions;
 mod standby;
 mod standby_destination;
 mod standby_images;

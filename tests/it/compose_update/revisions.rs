@@ -1,0 +1,413 @@
+//! `skep compose update --from`, with folders that carry their images.
+
+use std::fs;
+use std::io::{Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde_json::json;
+
+use crate::busybox::{archive, busybox_archive};
+use crate::cluster::Cluster;
+use crate::node::{CommandOutput, Node, SKEP, run_checked};
+
+const QUICK: &str = "--monitor 1";
+
+/// For a revision that must fail. The long period makes that independent of the machine's speed.
+const PATIENT: &str = "--monitor 60";
+
+const RESTORING: &str = "--restore-data";
+
+/// The folder of one revision of the project `shop`.
+struct Folder(PathBuf);
+
+impl Folder {
+    /// In `services`, `*app` runs the image `app`. The config and the secret have the number.
+    fn new(node: &Node, number: u32, services: &str) -> Self {
+        let path = node.dir.join(format!("revision-{number}"));
+        fs::create_dir_all(path.join("images")).unwrap();
+        let file = format!(
+            "name: shop
+x-app: &app {{image: app, stop_signal: SIGKILL, command: sleep 999, restart: always}}
+configs: {{config: {{file: config}}}}
+secrets: {{secret: {{file: secret}}}}
+volumes: {{data: , new: }}
+networks: {{extra: }}
+services:{services}
+x-skep: {{revision: {number}}}
+"
+        );
+        fs::write(path.join("compose.yaml"), file).unwrap();
+        fs::write(path.join("config"), format!("c{number} ")).unwrap();
+        fs::write(path.join("secret"), format!("s{number} ")).unwrap();
+        Self(path)
+    }
+
+    /// Adds the image `app`, in which `$V` is `version`. Later versions claim to be older.
+    fn with_image(self, node: &Node, version: u32) -> Self {
+        let path = self.0.join("images/app.tar");
+        busybox_archive(&path, "app:latest", &node.dir);
+        let created = format!("{}-01-01T00:00:00Z", 2090 - version);
+        let config = json!({"Env": ["PATH=/bin", format!("V={version}")], "Created": created});
+        archive(&path, "app:latest", &node.dir.join("busybox-root"), &config);
+        self
+    }
+
+    fn command(&self, node: &Node, flags: &[&str]) -> Command {
+        let mut command = node.command(SKEP);
+        command.args(["compose", "update", "--from"]).arg(&self.0).stdin(Stdio::null());
+        command.args(flags.iter().flat_map(|flag| flag.split(' ')));
+        command
+    }
+
+    #[track_caller]
+    fn apply(&self, node: &Node, flags: &[&str], code: i32, text: &str) -> String {
+        let output = CommandOutput::from_output(self.command(node, flags).output().unwrap());
+        let all = format!("{}{}", output.err, output.out);
+        assert!(output.code == code && all.contains(text), "status {}: {all}", output.code);
+        all
+    }
+}
+
+fn exec(node: &Node, service: &str, script: &str) -> String {
+    let output = node.ok(&["compose", "-p", "shop", "exec", service, "sh", "-c", script]);
+    output.replace('\n', " ")
+}
+
+/// The config, secret and image version of the service `web`.
+fn web(node: &Node) -> String {
+    exec(node, "web", "cat /config /run/secrets/secret; echo v$V")
+}
+
+fn list(node: &Node, kind: &str) -> String {
+    let names = node.ok(&[kind, "ls", "--format", "{{.Name}}"]);
+    let mut names = Vec::from_iter(names.lines().filter_map(|it| it.strip_prefix("shop_")));
+    names.sort_unstable();
+    names.join(" ")
+}
+
+fn revision(node: &Node) -> String {
+    node.ok(&["compose", "ls", "-a", "--format", "{{.Revision}}"])
+}
+
+fn task_id(node: &Node, service: &str) -> String {
+    node.wait_running(service, 1)[0]["ID"].to_string()
+}
+
+const WEB: &str = "\n  web: {<<: *app, configs: [config], secrets: [secret]}";
+
+#[test]
+fn a_failed_revision_is_undone_as_a_whole_and_not_tried_again() {
+    let node = Node::swarm();
+    let idle = "\n  idle: {<<: *app, image: 'busybox:1'}";
+    node.load_busybox("busybox:1");
+    let old = format!("{WEB}{idle}\n  old: {{<<: *app, ports: ['8080:80']}}");
+    let first = Folder::new(&node, 1, &old).with_image(&node, 1);
+    first.apply(&node, &[QUICK], 0, "Project shop runs revision 1");
+    let idle_task = task_id(&node, "shop_idle");
+    let objects = || ["service", "config", "secret", "network"].map(|kind| list(&node, kind));
+    let before = objects();
+
+    let new = "\n  new: {<<: *app, ports: ['8080:80'], networks: [extra]";
+    let bad = format!("{WEB}{idle}{new}, command: sh -c 'echo no table; exit 3'}}");
+    let bad = Folder::new(&node, 2, &bad).with_image(&node, 2);
+    bad.apply(&node, &[PATIENT], 1, "  | no table");
+    assert_eq!((web(&node), objects()), ("c1 s1 v1".to_owned(), before));
+    assert_eq!(exec(&node, "old", "echo $V"), "1");
+    assert_eq!(revision(&node), "1 (2 failed)");
+    assert_eq!(node.ok(&["run", "--rm", "app", "sh", "-c", "echo $V"]), "1", "the tag");
+    let check = node.fails(&["check", "--cluster", "--strict"]).out;
+    assert!(check.contains("project shop: revision 2 has failed"), "{check}");
+
+    let store = || node.api("/swarm")["Version"].to_string() + &node.api("/services").to_string();
+    let (before, web_task) = (store(), task_id(&node, "shop_web"));
+    assert!(!bad.apply(&node, &[PATIENT], 1, "revision 2 has failed").contains("Loading"));
+    first.apply(&node, &[QUICK], 0, "Nothing to do: project shop has revision 1");
+    assert_eq!((store(), task_id(&node, "shop_web")), (before, web_task));
+
+    let good = Folder::new(&node, 3, &format!("{WEB}{idle}{new}}}")).with_image(&node, 3);
+    good.apply(&node, &[QUICK], 0, "Project shop runs revision 3");
+    assert_eq!((web(&node), list(&node, "service")), ("c3 s3 v3".into(), "idle new web".into()));
+    assert_eq!(task_id(&node, "shop_idle"), idle_task);
+    first.apply(&node, &[QUICK], 0, "revision 1 is older than 3");
+    let file = first.0.join("compose.yaml");
+    let up = node.fails(&["compose", "-f", file.to_str().unwrap(), "up", "-d"]).err;
+    assert!(up.contains("this folder has revision 1, and project shop has 3"), "{up}");
+    let check = node.skep(&["check", "--cluster", "--strict"]).out;
+    assert!(check.contains("project shop has revision 3") && !check.contains("failed:"), "{check}");
+    let stored = node.api("/skep/project-files?name=shop");
+    assert_eq!(stored["Directory"], good.0.to_str().unwrap());
+
+    Folder::new(&node, 4, WEB).apply(&node, &[QUICK], 0, "runs revision 4");
+    assert_eq!(web(&node), "c4 s4 v3");
+}
+
+#[test]
+fn a_damaged_folder_changes_nothing() {
+    let node = Node::swarm();
+    Folder::new(&node, 1, WEB).with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
+    let task = task_id(&node, "shop_web");
+    for (services, text) in [
+        ("\n  web: {<<: *app, volumes: ['./data:/data']}", "use a volume for data"),
+        ("\n  web: {<<: *app, deploy: {mode: global}}", "mode"),
+        ("\n  web: {<<: *app, image: absent, pull_policy: never}", "no node has the image"),
+    ] {
+        Folder::new(&node, 2, services).apply(&node, &[QUICK], 1, text);
+    }
+
+    // The refusals above have not used up the number.
+    let next = Folder::new(&node, 2, WEB).with_image(&node, 2);
+    let with_content = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>, text: &str| {
+        let (path, whole) = (next.0.join(name), fs::read(next.0.join(name)).unwrap());
+        fs::write(&path, change(&whole)).unwrap();
+        next.apply(&node, &[QUICK], 1, text);
+        fs::write(&path, whole).unwrap();
+    };
+    let replace = |old: &'static str, new: &'static str| {
+        move |file: &[u8]| String::from_utf8_lossy(file).replace(old, new).into_bytes()
+    };
+    let flip = |file: &[u8]| [&file[..90_000], &[!file[90_000]], &file[90_001..]].concat();
+    with_content("images/app.tar", &|file| file[..file.len() / 2].to_vec(), "cannot load");
+    with_content("images/app.tar", &flip, "cannot load");
+    with_content("compose.yaml", &replace("x-skep: {revision: 2}", ""), "has no revision");
+    with_content("compose.yaml", &replace("revision: 2", "revision: 2.1"), "a whole number");
+    with_content("compose.yaml", &replace("revision: 2", "revision: 1"), "with other files");
+    with_content("compose.yaml", &replace("name: shop", ""), "has no project name");
+    with_content("compose.yaml", &replace("file: config", "file: absent"), "absent");
+    let subnet = "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
+    with_content("compose.yaml", &replace("networks: {extra: }", subnet), "a new name");
+    let sums = "sha256sum compose.yaml config secret images/* >SHA256SUMS";
+    run_checked(Command::new("sh").args(["-c", sums]).current_dir(&next.0));
+    with_content("config", &|_| b"c1 ".to_vec(), "config has another checksum");
+    with_content("SHA256SUMS", &|_| Vec::new(), "is not listed");
+    assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1".to_owned(), task));
+    assert_eq!(node.ok(&["run", "--rm", "app", "sh", "-c", "echo $V"]), "1", "the tag");
+    next.apply(&node, &[QUICK], 0, "runs revision 2");
+}
+
+/// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.
+fn with_migration(node: &Node, number: u32, rest: &str) -> Folder {
+    let services = format!(
+        "
+  web:
+    <<: *app
+    configs: [config]
+    secrets: [secret]
+    volumes: ['data:/data']
+    depends_on: {{job: {{condition: service_completed_successfully}}}}
+  job:
+    image: app
+    volumes: ['data:/data']
+    command: sh -c 'echo {number} >/data/schema; {rest}'
+  side{number}: *app"
+    );
+    Folder::new(node, number, &services)
+}
+
+fn start_with_standby(cluster: &Cluster) -> Folder {
+    let node = &cluster.nodes[0];
+    let first = with_migration(node, 1, "").with_image(node, 1);
+    first.apply(node, &[QUICK], 0, "runs revision 1");
+    node.ok(&["volume", "standby", "add", "--interval=1h", "--max-pause=20s", "shop_data"]);
+    exec(node, "web", "echo row >/data/rows");
+    first
+}
+
+#[track_caller]
+fn assert_runs(node: &Node, number: u32) {
+    let state = exec(node, "web", "cat /config /run/secrets/secret /data/schema /data/rows");
+    assert_eq!(state, format!("c{number} s{number} {number} row"));
+    assert_eq!(list(node, "service"), format!("job side{number} web"));
+    node.wait_running(&format!("shop_side{number}"), 1);
+    assert!(!node.api("/services").to_string().contains("skep.update.revision-step"));
+}
+
+#[test]
+fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let node = &cluster.nodes[0];
+    let first = start_with_standby(&cluster);
+    let harmful = with_migration(node, 2, "echo lost >/data/rows; exit 1");
+    harmful.apply(node, &[QUICK, RESTORING], 1, "revision 2 has failed, and shop runs revision 1");
+    assert_runs(node, 1);
+
+    with_migration(node, 3, "exit 1").apply(node, &[QUICK], 1, "Revision 3 is unfinished");
+    first.apply(node, &[QUICK, RESTORING], 1, "Revision 3 is unfinished");
+    assert_eq!(revision(node), "1 (3 unfinished)");
+    assert!(node.fails(&["compose", "-p", "shop", "update"]).err.contains("is unfinished"));
+    let last = with_migration(node, 4, "exit 1").apply(node, &[QUICK, RESTORING], 1, "unfinished");
+    let commands = Vec::from_iter(last.lines().filter_map(|it| it.strip_prefix("  skep ")));
+    let restore =
+        commands.iter().find(|it| it.ends_with("--rollback --restore-data")).expect(&last);
+    node.ok(&Vec::from_iter(restore.split(' ').chain(QUICK.split(' '))));
+    assert_runs(node, 1);
+
+    with_migration(node, 5, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
+    with_migration(node, 6, "").apply(node, &[QUICK], 0, "runs revision 6");
+    assert_runs(node, 6);
+}
+
+/// Forwards a command's requests to the daemon, until the write with a given number. From then on the
+/// command reaches nothing, as if it had died there.
+struct DyingLink {
+    path: PathBuf,
+    writes_left: Arc<AtomicUsize>,
+}
+
+impl DyingLink {
+    fn new(node: &Node) -> Self {
+        let (path, daemon) = (node.dir.join("link.sock"), node.socket());
+        let (listener, writes_left) =
+            (UnixListener::bind(&path).unwrap(), Arc::<AtomicUsize>::default());
+        let shared = Arc::clone(&writes_left);
+        std::thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                let (daemon, shared) = (daemon.clone(), Arc::clone(&shared));
+                std::thread::spawn(move || Self::forward(client, &daemon, &shared));
+            }
+        });
+        Self { path, writes_left }
+    }
+
+    fn forward(mut client: UnixStream, daemon: &Path, writes_left: &AtomicUsize) {
+        let mut daemon = UnixStream::connect(daemon).unwrap();
+        let (mut from, mut to) = (daemon.try_clone().unwrap(), client.try_clone().unwrap());
+        std::thread::spawn(move || {
+            let copied = std::io::copy(&mut from, &mut to);
+            copied.and(to.shutdown(Shutdown::Write)).is_ok()
+        });
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(length @ 1..) = client.read(&mut buffer) {
+            let text = String::from_utf8_lossy(&buffer[..length.min(100)]);
+            let is_query =
+                ["/check", "/deploy-plan", "/compare"].iter().any(|it| text.contains(it));
+            if (text.starts_with("POST /") || text.starts_with("DELETE /")) && !is_query {
+                let left = writes_left.load(Ordering::SeqCst).saturating_sub(1);
+                writes_left.store(left, Ordering::SeqCst);
+            }
+            let is_alive = writes_left.load(Ordering::SeqCst) > 0;
+            if is_alive && daemon.write_all(&buffer[..length]).is_err() {
+                break;
+            }
+        }
+        daemon.shutdown(Shutdown::Both).unwrap_or_default();
+    }
+
+    /// Kills the command before its write with this number, from 1. Returns false if it has fewer.
+    fn kill_at(&self, write: usize, mut command: Command, node: &Node) -> bool {
+        self.writes_left.store(write, Ordering::SeqCst);
+        command.env("SKEP_HOST", format!("unix://{}", self.path.display()));
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let is_cut = || self.writes_left.load(Ordering::SeqCst) == 0;
+        node.wait("the write", || (is_cut() || child.try_wait().unwrap().is_some()).then_some(()));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        is_cut()
+    }
+}
+
+/// Kills each attempt one stride later than the last. The next run has the first folder, as a fresh
+/// card would.
+fn kill_at_each_write(is_good: bool) {
+    let cluster = Cluster::swarm(&["worker"]);
+    let node = &cluster.nodes[0];
+    let (first, link) = (start_with_standby(&cluster), DyingLink::new(node));
+    let stride = if std::env::var_os("SOAK").is_some() { 1 } else { 7 };
+    let (mut current, mut kills) = (1, 0);
+    for (write, number) in (stride..).step_by(stride).zip(2..) {
+        let rest = if is_good { "" } else { "echo lost >/data/rows; exit 1" };
+        let flags = [QUICK, RESTORING];
+        let is_killed =
+            link.kill_at(write, with_migration(node, number, rest).command(node, &flags), node);
+        first.apply(node, &[QUICK, RESTORING], 0, "Nothing to do");
+        let summary = revision(node);
+        if is_good && summary == number.to_string() {
+            current = number;
+        }
+        assert!(
+            summary == current.to_string() || summary.starts_with("1 (") && !is_good,
+            "{summary}"
+        );
+        assert!(!summary.contains("unfinished") && (is_killed || is_good == (current == number)));
+        assert_runs(node, current);
+        if !is_killed {
+            break;
+        }
+        kills += 1;
+    }
+    assert!(kills * stride >= 14, "{kills} kills");
+}
+
+#[test]
+fn a_good_revision_that_dies_at_any_write_ends_whole() {
+    kill_at_each_write(true);
+}
+
+#[test]
+fn a_bad_revision_that_dies_at_any_write_is_undone_with_its_data() {
+    kill_at_each_write(false);
+}
+
+#[test]
+fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
+    let cluster = Cluster::swarm(&["manager", "manager"]);
+    let nodes = &cluster.nodes;
+    nodes[0].ok(&["node", "update", "--availability", "pause", &cluster.id(2)]);
+    for number in [1, 2] {
+        let folder = Folder::new(&nodes[0], number, WEB).with_image(&nodes[0], number);
+        let spawn = |node| {
+            let mut command = folder.command(node, &[QUICK]);
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        };
+        let children = Vec::from_iter(nodes.iter().map(spawn));
+        let ended = children.into_iter().map(|it| it.wait_with_output().unwrap());
+        let outputs = Vec::from_iter(ended.map(CommandOutput::from_output));
+        let loads = outputs.iter().filter(|it| it.err.contains("Loading")).count();
+        assert!(loads == 1 && outputs.iter().all(|it| it.code == 0), "{outputs:?}");
+        assert_eq!(web(&nodes[0]), format!("c{number} s{number} v{number}"));
+    }
+
+    // The applying node is only cut off, and its command goes on when it returns.
+    let third = Folder::new(&nodes[0], 3, WEB);
+    let mut command = third.command(&nodes[2], &["--monitor 20"]);
+    let stale = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let config = ["compose", "-p", "shop", "exec", "web", "cat", "/config"];
+    nodes[0].wait("revision 3", || nodes[0].skep(&config).out.contains("c3").then_some(()));
+    cluster.set_link(2, "down");
+    let second = Folder(nodes[0].dir.join("revision-2"));
+    second.apply(&nodes[0], &[QUICK], 0, "Rolling back revision 3");
+    cluster.set_link(2, "up");
+    assert_eq!(stale.wait_with_output().unwrap().status.code(), Some(1));
+    assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c2 s2 v2".to_owned(), "2".to_owned()));
+}
+
+#[test]
+fn a_plain_update_takes_a_newer_loaded_image_if_asked() {
+    let node = Node::swarm();
+    let folder =
+        Folder::new(&node, 1, "\n  web: {<<: *app, command: sh -c 'test $$V != 3 && sleep 999'}");
+    let folder = folder.with_image(&node, 5);
+    folder.apply(&node, &[QUICK], 0, "runs revision 1");
+    let update = |version, flags: &str| {
+        let archive =
+            Folder::new(&node, 9, WEB).with_image(&node, version).0.join("images/app.tar");
+        node.ok(&["image", "load", "-i", archive.to_str().unwrap()]);
+        let line = format!("compose -p shop update {flags}");
+        let output = node.skep(&Vec::from_iter(line.split(' ')));
+        (output.code, exec(&node, "web", "echo $V"), output.err)
+    };
+    for (version, flags, code, runs, text) in [
+        (4, "--monitor 1", 0, "5", "--loaded takes a newer one"),
+        (4, "--loaded --monitor 1", 0, "4", "Updating service shop_web"),
+        (3, "--loaded --monitor 60", 1, "4", "have their previous images"),
+        (3, "--loaded --monitor 60", 0, "4", "has failed before"),
+        (6, "--loaded --monitor 1", 0, "4", "is not a newer one"),
+    ] {
+        let result = update(version, flags);
+        assert!((result.0, &*result.1) == (code, runs) && result.2.contains(text), "{result:?}");
+    }
+}
