@@ -290,12 +290,17 @@ pub(super) fn distribution(
 
 /// `GET /skep/image-variants?image=NAME`. It asks the registry unless this node has the digest or
 /// another manager has loaded it, and waits for it as [`distribution`] does. With `stored`, it
-/// describes only an image of this node, and a tag stands for the image that was loaded here.
+/// describes only an image of this node, and a tag stands for the image that was loaded here. With
+/// `anyOrigin`, the node may also have fetched that image before the load.
 pub(super) fn variants(api: &Api, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let engine = api.engine.as_ref();
     let (image, store) = (reference(request.query.text("image"))?, engine.images());
     let is_stored_only = request.query.flag("stored");
-    let loaded = || store.loaded_here(image.clone().with_default_tag().canonical());
+    let name = image.clone().with_default_tag().canonical();
+    let loaded = || match request.query.flag("anyOrigin") {
+        true => store.root_of_tag(name),
+        false => store.loaded_here(name),
+    };
     let digest = image.digest().or_else(|| is_stored_only.then(loaded).flatten());
     let stored = digest.map(|digest| {
         let mut variants = store.stored_variants(digest);

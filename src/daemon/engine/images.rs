@@ -84,6 +84,11 @@ impl<'a> Images<'a> {
         Some(self.store.inventory().iter().find(|it| it.original && it.tags.contains(&tag))?.digest)
     }
 
+    /// The root digest of this node's image with this canonical tag, wherever it came from.
+    pub fn root_of_tag(self, tag: String) -> Option<Digest> {
+        Some(self.store.inventory().iter().find(|it| it.tags.contains(&tag))?.digest)
+    }
+
     pub fn tag(self, name: &str, reference: &Reference) -> Result<()> {
         self.store.tag(name, reference)?;
         Ok(self.store.set_tag_time(reference, jiff::Timestamp::now().as_second())?)

@@ -371,18 +371,24 @@ fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
         assert_eq!(web(&nodes[0]), format!("c{number} s{number} v{number}"));
     }
 
+    // Each node applies an archive whose image it may have fetched, or loaded, before.
+    for (number, node) in (3..).zip(nodes) {
+        let folder = Folder::new(node, number, WEB).with_image(node, 2);
+        assert!(!folder.apply(node, &[QUICK], 0, "runs revision").contains("Pulling"));
+    }
+
     // The applying node is only cut off, and its command goes on when it returns.
-    let third = Folder::new(&nodes[0], 3, WEB);
-    let mut command = third.command(&nodes[2], &["--monitor 20"]);
+    let last = Folder::new(&nodes[0], 6, WEB);
+    let mut command = last.command(&nodes[2], &["--monitor 20"]);
     let stale = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let config = ["compose", "-p", "shop", "exec", "web", "cat", "/config"];
-    nodes[0].wait("revision 3", || nodes[0].skep(&config).out.contains("c3").then_some(()));
+    nodes[0].wait("revision 6", || nodes[0].skep(&config).out.contains("c6").then_some(()));
     cluster.set_link(2, "down");
     let second = Folder(nodes[0].dir.join("revision-2"));
-    second.apply(&nodes[0], &[QUICK], 0, "Rolling back revision 3");
+    second.apply(&nodes[0], &[QUICK], 0, "Rolling back revision 6");
     cluster.set_link(2, "up");
     assert_eq!(stale.wait_with_output().unwrap().status.code(), Some(1));
-    assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c2 s2 v2".to_owned(), "2".to_owned()));
+    assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c5 s5 v2".to_owned(), "5".to_owned()));
 }
 
 #[test]

@@ -140,13 +140,15 @@ pub(super) fn pull(
     for change in changes.iter().filter(|it| it.has_new_image() && image_of(&it.new).contains('@'))
     {
         let (image, manager) = (image_of(&change.new), ctx.client.clone());
+        // The nodes fetch a loaded image from this one. A pull would first wait for a registry.
+        if has_loaded_tag([&manager].into_iter(), image) && inspect(&manager, image).is_some() {
+            continue;
+        }
         ctx.print_step(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
         let key = key_of(&change.new);
         let ctx = &mut ctx.for_pull(vec![key.to_owned()]);
         let nodes = nodes_of(&change.id, before);
-        // The nodes fetch a loaded image from this one. A pull would first wait for a registry.
         if nodes.is_empty()
-            || has_loaded_tag([&manager].into_iter(), image)
             || nodes.iter().any(|node| pull_pinned(&manager.on_node(node), image, ctx).is_err())
         {
             pull_pinned(&manager, image, ctx).map_err(|error| {

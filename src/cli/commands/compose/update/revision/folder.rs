@@ -9,6 +9,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{ResolveImage, Stack};
 use skep_compose::translate::clean;
+use skep_model::engine::image::ImageVariants;
 use skep_model::engine::project::ProjectFiles;
 use skep_model::engine::service::Service;
 use skep_model::engine::stream::ProgressMessage;
@@ -27,7 +28,7 @@ use crate::deploy::revision::{self, ImageFiles, image_files, is_archive};
 use crate::deploy::select::load_stack;
 use crate::deploy::spec::image_of;
 use crate::error::{CliError, plain, report};
-use crate::images::{inspect, stored_variants, with_tag};
+use crate::images::{has_loaded_tag, inspect, with_tag};
 use crate::json;
 
 const CHECKSUMS_NAME: &str = "SHA256SUMS";
@@ -251,9 +252,8 @@ fn load_archive(client: &Client, path: &str) -> Result<Vec<String>, CliError> {
 
 /// The pinned name of the image that this node has loaded under `tag`, and a template with it.
 fn loaded_pin(client: &Client, tag: &str) -> Result<(String, TaskSpec), CliError> {
-    let variants = stored_variants(client, tag).ok_or_else(|| {
-        plain(format!("this node no longer has the loaded image {tag}: try again"))
-    })?;
+    let path = format!("/skep/image-variants?stored=1&anyOrigin=1&image={}", encode(tag));
+    let variants: ImageVariants = client.get(&path)?;
     let (image, mut pin) = (format!("{tag}@{}", variants.digest), TaskSpec::default());
     pin.container_spec.get_or_insert_default().image.clone_from(&image);
     let platforms = variants.manifests.iter().filter_map(|manifest| {
@@ -272,7 +272,7 @@ pub(super) fn restore_tags(client: &Client, services: &[Service]) {
         let [pinned, tagged] = [image, tag].map(|name| inspect(client, name));
         if let Some((pinned, tagged)) = pinned.zip(tagged)
             && pinned.id != tagged.id
-            && tagged.repo_digests.is_empty()
+            && has_loaded_tag([client].into_iter(), image)
         {
             let path = format!("/images/{}/tag?repo={}", encode(image), encode(tag));
             report(client.post_empty(&path).map(drop));

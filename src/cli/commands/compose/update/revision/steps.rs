@@ -67,6 +67,10 @@ impl Steps<'_> {
             folder.verify()?;
             project_files::check_not_restoring(self.project, &self.claim.record.state()?, "")?;
         }
+        if action == Action::Apply {
+            let prefix = "the revision waits for a later run, because its volume or bind ";
+            self.check_data().map_err(|error| plain(error.problem().prefixed(prefix)))?;
+        }
         if !self.claim.take(seen, folder.map_or(begun, |it| it.revision), phase)? {
             return Ok(None);
         }
@@ -140,7 +144,6 @@ impl Steps<'_> {
         before: &Snapshot,
         ctx: &mut Context,
     ) -> Result<(Plan, Vec<Change>), CliError> {
-        self.check_data()?;
         let tags = folder.load_images(ctx)?;
         let mut stack = folder.stack_for(&tags, &before.services, &ctx.client)?;
         let mut plan = Plan::new(ctx, &mut stack, &self.options())?;
