@@ -52,6 +52,11 @@ fn three_machines_form_a_cluster_and_a_spare_takes_over_a_vote_and_a_standby() {
     install(&mut cluster.nodes[1], format!("\u{feff}{}", file.replace('\n', "\r\n")));
     install(&mut cluster.nodes[4], site_file(&[]));
     wait_for_info(&cluster.nodes[0], "needs 3 fresh machines, but this one sees 2");
+    let (waiting, folder) = (&cluster.nodes[0], cluster.nodes[0].dir.to_str().unwrap());
+    let revision = "{name: a, x-skep: {revision: 1}, services: {a: {image: skep/hello}}}";
+    fs::write(waiting.dir.join("compose.yaml"), revision).unwrap();
+    let refusal = waiting.fails(&["compose", "update", "--from", folder]).err;
+    assert!(refusal.contains("needs 3 fresh machines") && !refusal.contains("init"), "{refusal}");
     install(&mut cluster.nodes[2], &file);
     wait_for_managers(&cluster, 0, &[0, 1, 2]);
     wait_for_info(&cluster.nodes[4], "needs 3 fresh machines, but this one sees 1");

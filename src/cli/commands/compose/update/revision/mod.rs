@@ -23,7 +23,9 @@ mod steps;
 
 use std::time::{Duration, Instant};
 
+use skep_model::engine::diagnosis::KIND_SITE;
 use skep_model::engine::service::Service;
+use skep_model::error_code::ErrorCode;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
 use skep_model::revision::{LEVEL, Revisions};
@@ -35,11 +37,14 @@ use self::steps::{Outcome, Steps};
 use super::{fetch, is_unfinished, monitor};
 use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
+use crate::client::Client;
 use crate::client::data::feature_level;
 use crate::context::Context;
 use crate::deploy::load::LoadOptions;
 use crate::error::{CliError, plain, report};
+use crate::images::NODE_TIMEOUT_SECS;
 use crate::message::command_line;
+use crate::node_warnings;
 use crate::update_lock::lock;
 
 /// The time between two looks at another manager's attempt, or at the nodes of a rollback.
@@ -60,7 +65,7 @@ pub(crate) fn apply_folder(
 ) -> Result<(), CliError> {
     check_flags(args, &files)?;
     let folder = Folder::read(directory, files, &ctx.client)?;
-    if feature_level(&ctx.client)? < LEVEL {
+    if feature_level(&ctx.client).map_err(|error| explain_site(error, &ctx.client))? < LEVEL {
         let problem = Problem::new(format!("--from needs feature level {LEVEL}"));
         return Err(plain(problem.run("see", "skep help upgrading")));
     }
@@ -75,6 +80,16 @@ pub(super) fn resume(args: &Update, project: &str, ctx: &mut Context) -> Result<
         return Err(plain(problem.advise("run this command without --dry-run")));
     }
     Run::new(args, project, None, ctx)?.finish(ctx)
+}
+
+/// A machine that waits for its site must not get the usual advice, which is `init` or `join`.
+fn explain_site(error: CliError, client: &Client) -> CliError {
+    if error.code() != ErrorCode::NotInSwarm {
+        return error;
+    }
+    let warnings = node_warnings::fetch(client, NODE_TIMEOUT_SECS).unwrap_or_default().warnings;
+    let of_site = warnings.into_iter().find(|warning| warning.kind == KIND_SITE);
+    of_site.map_or(error, |it| plain(format!("this machine is in no cluster yet: {}", it.text)))
 }
 
 fn check_flags(args: &Update, files: &LoadOptions) -> Result<(), CliError> {
