@@ -18,9 +18,8 @@
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../../lib/nodes.sh"
-. tests/long/boards/lib/boards.sh
+. tests/long/lib/site.sh
 . tests/long/lib/standby.sh
-need_packages dnsmasq:dnsmasq-base
 isolate "$@"
 export LC_ALL=C
 
@@ -30,15 +29,11 @@ seed=${SEED:-$RANDOM}
 [[ $count != 0 || ${SKIP_DEFAULT_DELAY:-} != 1 ]] || die "COUNT=0 with SKIP_DEFAULT_DELAY=1 leaves no round to run"
 
 formation_ms_max=30000
-lost_ms_max=90000
 short_delay_seconds=15
 default_delay_seconds=300
 roles=(standby holder leader third)
 # A slow clock by more than a year, a wrong time zone, and a fast clock by three months.
 clock_offsets=([1]=$((-400 * 86400)) [2]=$((3 * 3600)) [3]=$((90 * 86400)))
-floating_ip=10.9.1.50
-client_node=${floating_ip##*.}
-# The daemons' --replace-after. If this is empty, they use their default.
 replace_after=$short_delay_seconds
 # The fourth board, which has no card.
 unused_board=4
@@ -56,103 +51,6 @@ print_diagnostics() {
     on "$n" check --cluster --strict
   done
   say "FAILED with SEED=$seed"
-}
-
-# --- Boards ---
-
-# The cluster check queries the name server that isolate.sh has put into /etc/resolv.conf.
-start_name_server() {
-  ip -n "${swarm_ns}b" address add 198.51.100.53/32 dev br0
-  nsenter "--net=/run/netns/${swarm_ns}b" dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts \
-    --local=/#/ 2>"$swarm_dir/dnsmasq.log" &
-}
-
-create_card_image() {
-  local config=$swarm_dir/card-files/etc
-  card_files_create
-  mkdir "$config"
-  echo '{}' >"$config/daemon.json"
-  "$SKEP" site-key --managers 3 >"$config/site"
-}
-
-# The daemon rereads the file all the time, so it must never be empty.   usage: set_clock_offset NODE SECONDS
-set_clock_offset() {
-  echo "$2" >"$swarm_dir/$1/clock-offset.new"
-  mv "$swarm_dir/$1/clock-offset"{.new,}
-}
-
-# Sets the arguments for the next start of a board's daemon.
-set_daemon_options() {
-  swarm_options=(--config-file "$swarm_dir/$1/data/etc/daemon.json" --clock-offset "$swarm_dir/$1/clock-offset")
-  [ -z "$replace_after" ] || swarm_options+=(--replace-after "$replace_after")
-}
-
-insert_fresh_card() {
-  mkdir -p "$swarm_dir/$1/data"
-  card_create "$1"
-  card_profile "${CARD:-a1}" "$1"
-}
-
-boot() {
-  set_daemon_options "$1"
-  board_on "$1"
-}
-
-# The libraries act on the boards in `nodes` and `managers`.   usage: set_boards NODE…
-set_boards() { nodes=("$@") managers=("$@"); }
-
-# Prints the boards other than these.   usage: boards_except NODE…
-boards_except() {
-  local n
-  for n in "${nodes[@]}"; do [[ " $* " = *" $n "* ]] || echo "$n"; done
-}
-
-# --- The state of the cluster ---
-
-# Runs the CLI on a board that was not booted in this round.
-on_manager() { on "${nodes[0]}" "$@"; }
-
-node_id() { api_of "$1" /info | jq -er '.Swarm.NodeID | select(. != "")'; }
-
-# The cluster's nodes are exactly the running boards, and each is a Ready manager. This compares IDs,
-# because a fresh card can have the host name and address of the destroyed one.
-has_three_ready_managers() {
-  local n id expected=() actual
-  actual=$(api_of "${nodes[0]}" /nodes |
-    jq -r '.[] | "\(.ID) \(.Status.State) \(.Spec.Role) \(.ManagerStatus.Reachability)"' | sort) || return
-  for n in "${nodes[@]}"; do
-    id=$(node_id "$n") || return
-    expected+=("$id ready manager reachable")
-  done
-  [ "$actual" = "$(printf '%s\n' "${expected[@]}" | sort)" ]
-}
-
-# usage: has_node_other_than JSON_ARRAY_OF_IDS
-has_node_other_than() {
-  [ "$(api_of "${nodes[0]}" /nodes | jq --argjson known "$1" 'map(.ID) - $known | length > 0')" = true ]
-}
-
-# Prints the board that has the only standby. Fails unless that standby is Current.
-standby_board() {
-  local list n
-  list=$(on_manager volume standby ls --format '{{.NodeID}} {{.State}}') || return
-  for n in "${nodes[@]}"; do [ "$list" != "$(node_id "$n") Current" ] || echo "$n"; done | grep .
-}
-
-# Prints the board on which the PostgreSQL process runs.
-holder_board() {
-  local pid n
-  pid=$(postmaster_pid) || return
-  for n in "${nodes[@]}"; do ! grep -q "/$(cgroup_name "$n")/" "/proc/$pid/cgroup" || echo "$n"; done | grep .
-}
-
-is_healthy() { has_three_ready_managers && standby_board && on_manager check --cluster --strict; }
-
-wait_until_healthy() {
-  local POLL_SECONDS=1 WAIT_SECONDS=300
-  wait_for "exactly three nodes, all Ready managers" has_three_ready_managers
-  wait_for "a Current standby" standby_board
-  wait_for "the strict cluster check to pass" is_healthy
 }
 
 # --- Forming ---
@@ -191,27 +89,10 @@ form_cluster() {
 
 # --- PostgreSQL and its client ---
 
-# Inserts about two rows a second. Appends "MILLISECONDS TOKEN" to $shared/history for each
-# acknowledged row, and the token to the file that verify_rows reads.
-run_client() {
-  local token
-  while sleep 0.5; do
-    token=$(on_switch timeout 5 "$postgres/bin/psql" -h $floating_ip -U postgres -XqAt \
-      -c 'INSERT INTO tokens DEFAULT VALUES RETURNING token') || continue
-    echo "$(now_ms) $token" >>"$shared/history"
-    echo "$token" >>"$shared/acknowledged"
-  done
-}
-
-start_client() { observe client-errors run_client; }
-
 # The standby keeps the default interval, to which the limit of 90 s applies. It leaves out $shared,
 # which is the same directory on all boards.
 deploy() {
-  card_profile fast "${nodes[@]}"
-  load_postgres_image
-  card_profile "${CARD:-a1}" "${nodes[@]}"
-  on_manager update --floating-ip $floating_ip >/dev/null
+  prepare_postgres
   at_home 1 'mkdir app; cd app; cat >compose.yaml; skep compose up -d' <<YAML
 services:
   db:
@@ -240,17 +121,11 @@ has_row_beyond_loss_limit() {
   (($(now_ms) - oldest > lost_ms_max))
 }
 
-# Fails if PostgreSQL lacks a row from outside the 90 s before a power cut. Then removes the lost rows
-# from the client's files, so that later checks require all other rows.
+# Fails if PostgreSQL lacks a row from outside the 90 s before a power cut.
 #   usage: verify_rows_after_failover CUT_START_MS CUT_END_MS
 verify_rows_after_failover() {
-  local lost=$swarm_dir/lost kept=$swarm_dir/kept oldest newest
-  wait_for "the client to insert" has_grown $(($(wc -l <"$shared/acknowledged") + 2))
-  stop_observers
-  wait_for "the rows" read_tokens
-  : >"$lost"
-  awk -v lost="$lost" 'FILENAME == ARGV[1] { stored[$1]; next } $2 in stored { print; next } { print >lost }' \
-    "$swarm_dir/stored" "$shared/history" >"$kept"
+  local lost=$swarm_dir/lost oldest newest
+  collect_lost_rows
   if [ -s "$lost" ]; then
     oldest=$(awk 'NR == 1 { print $1 }' "$lost") newest=$(awk 'END { print $1 }' "$lost")
     say "  the failover lost $(wc -l <"$lost") rows, from the last $(($1 - oldest)) ms (limit: $lost_ms_max ms)"
@@ -259,12 +134,14 @@ verify_rows_after_failover() {
   else
     say "  the failover lost no row"
   fi
-  cp "$kept" "$shared/history"
-  cut -d ' ' -f 2 "$kept" >"$shared/acknowledged"
-  start_client
 }
 
 # --- Rounds ---
+
+# usage: has_node_other_than JSON_ARRAY_OF_IDS
+has_node_other_than() {
+  [ "$(api_of "${nodes[0]}" /nodes | jq --argjson known "$1" 'map(.ID) - $known | length > 0')" = true ]
+}
 
 # usage: board_with_role holder|standby|leader|third
 board_with_role() {
@@ -302,6 +179,7 @@ run_round() {
   card_destroy "$victim"
   set_boards "${survivors[@]}"
   insert_fresh_card "$fresh"
+  # The fresh board is last, because on_manager uses the first.
   set_boards "${survivors[@]}" "$fresh"
   set_clock_offset "$fresh" 0
   boot "$fresh"
@@ -336,12 +214,7 @@ use_default_delay() {
 
 RANDOM=$seed
 say "SEED=$seed"
-prepare_nodes 4 "$SKEP"
-set_boards 1 2 3
-home_create
-switch_configure
-start_name_server
-create_card_image
+prepare_site 4
 form_cluster
 deploy
 
