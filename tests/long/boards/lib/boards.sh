@@ -63,6 +63,9 @@ board_off() {
   for n; do disk_shut_down "$n"; done
   for n; do
     card_reset_dirty_limit "$n"
+    # The daemon must not pause a container again.
+    kill -STOP "${swarm_pids[n]}" 2>/dev/null || :
+    cgroup_thaw "$n"
     power_off "$n"
     cgroup_remove "$n"
   done

@@ -41,6 +41,14 @@ cgroup_enter() {
   echo 0 >"$cpu/daemon/cgroup.procs"
 }
 
+# On v1, a container that a standby's round has paused cannot be killed until it is thawed.
+cgroup_thaw() {
+  local cgroup
+  cgroup=/sys/fs/cgroup/freezer/$(cgroup_name "$1")
+  [ -d "$cgroup" ] || return 0
+  find "$cgroup" -ignore_readdir_race -name freezer.state -exec sh -c 'echo THAWED >"$1"' sh {} \;
+}
+
 cgroup_remove() {
   local cgroup
   for cgroup in $(find /sys/fs/cgroup -maxdepth 2 -name "$(cgroup_name "$1")" | sort); do
