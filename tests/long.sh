@@ -11,9 +11,9 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
-  standby:25 hint:10 boards:40 site:30 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4
-  vpn:3 upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75
-  booted:30 arm:60)
+  standby:25 hint:10 boards:40 site:30 revisions:100 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2
+  guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5
+  advisories:1 clone:30 vm:75 booted:30 arm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
   stack_config docker_swarm cloud connections metered)
@@ -108,6 +108,10 @@ stage_boards() { tests/long/boards/run.sh; }
 # Three boards with one site file form a cluster, and fresh cards replace COUNT (default 20) destroyed ones
 # while PostgreSQL is written. Its timing needs an idle machine.
 stage_site() { tests/long/site/run.sh; }
+
+# Three boards apply COUNT (default 100) good and bad revisions of an application, with a power cut in half
+# of them. After each, the site runs exactly one revision, with data that this revision can read.
+stage_revisions() { tests/long/revisions/run.sh; }
 
 # A random walk through a user's chores and accidents on two boards. SEED repeats one.
 # Then the disk space that 30 updates take.
