@@ -151,6 +151,8 @@ services:
     stop_signal: SIGKILL
     environment: {SERVICE: app, REVISION: ${next[revision]}, SCHEMA: ${next[schema]}, CRASH_AFTER: "$crash_after"}
     ports: ["8080:8080"]
+    healthcheck:
+      {test: "wget -qO- http://127.0.0.1:8080/cgi-bin/total", interval: 10s, start_period: 2m, start_interval: 1s}
     configs: [{source: shop, target: /shop.conf}]
     secrets: [token]
     depends_on:

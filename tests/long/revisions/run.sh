@@ -38,10 +38,12 @@ power_cuts=(applier:during:short applier:during:long holder:during:short holder:
   standby:during:long all:during:short all:during:long holder:after:long)
 
 declare -A applied next decks
+good_revisions=()
 # The revision in each board's folder, and the process of each board's timer.
 folder_revisions=() timer_pids=()
-# The duration of the last undisturbed attempt, from which the moment of a power cut is drawn.
-declare -A attempt_ms=([good]=15000 [bad]=15000)
+# The duration of the last undisturbed attempt with each fault. A power cut comes within that time.
+declare -A attempt_ms=([none]=20000 [damaging-migration]=30000 [crashing-app]=30000 [crashing-new-service]=15000
+  [bad-config]=10000 [bad-image]=10000)
 declare -A totals=([good]=0 [bad]=0 [damaged]=0 [cuts]=0 [interrupted]=0 [failovers]=0)
 
 print_diagnostics() {
@@ -105,6 +107,7 @@ plan_revision() {
 mark_applied() {
   local key
   for key in "${!next[@]}"; do applied[$key]=${next[$key]}; done
+  good_revisions+=("${next[revision]}")
 }
 
 # --- The folders and the command ---
@@ -213,18 +216,20 @@ cut_power() {
   local n pids=()
   for n; do mapfile -t -O ${#pids[@]} pids < <(echo "${timer_pids[n]}" && descendants "${timer_pids[n]}"); done
   for n; do disown "${timer_pids[n]}"; done
+  # board_off kills the commands last. They must not react to the loss of their daemon before that.
+  kill -STOP "${pids[@]}" 2>/dev/null || :
   board_off "$@" 2>>"$swarm_dir/$1/log" || die "cannot switch off boards $*"
   are_gone "${pids[@]}" || die "a command survived the power cut of its board"
   for n; do echo "--- $(date +%T.%3N) power cut" >>"$swarm_dir/$n/update.log"; done
 }
 
 # Starts the timers, cuts the power, and returns once the boards and their timers run again. Sets cut_ms.
-#   usage: attempt_with_power_cut good|bad RECIPIENT…
+#   usage: attempt_with_power_cut RECIPIENT…
 attempt_with_power_cut() {
   local power_cut target moment outage victims delay_ms outage_seconds first_to_boot=$((RANDOM % 3)) start_ms n
   draw power_cut "${power_cuts[@]}"
   IFS=: read -r target moment outage <<<"$power_cut"
-  delay_ms=$((RANDOM * attempt_ms[$1] / 32768))
+  delay_ms=$((RANDOM * ${attempt_ms[${next[fault]}]} / 32768))
   [ "$moment" = during ] || delay_ms=$((settle_seconds_max * 1000))
   outage_seconds=$((RANDOM % 15))
   [ "$outage" = short ] || outage_seconds=$((outage_seconds + failover_after_seconds + 15))
@@ -236,9 +241,9 @@ attempt_with_power_cut() {
 
   start_ms=$(now_ms)
   start_timers
-  wait_for_moment $((start_ms + delay_ms)) "${@:2}"
-  [ "$target" != applier ] || victims=("$(applying_board "${@:2}")")
-  if has_run_on "${@:2}"; then moment=after; else moment=during; fi
+  wait_for_moment $((start_ms + delay_ms)) "$@"
+  [ "$target" != applier ] || victims=("$(applying_board "$@")")
+  if has_run_on "$@"; then moment=after; else moment=during; fi
   cut_ms=$(now_ms)
   cut_power "${victims[@]}"
   say "  power cut of $target (${victims[*]/#/pi}) $moment the attempt, at $((cut_ms - start_ms)) ms, for $outage_seconds s"
@@ -262,12 +267,12 @@ wait_until_ready_for_revision() {
     wait_for "three Ready managers, a Current standby and the cluster check" is_ready_for_revision
 }
 
-# Without a power cut, one run of the command must suffice.   usage: attempt_undisturbed good|bad
+# Without a power cut, one run of the command must suffice.
 attempt_undisturbed() {
   local start_ms
   start_ms=$(now_ms)
   run_once
-  attempt_ms[$1]=$(($(now_ms) - start_ms))
+  attempt_ms[${next[fault]}]=$(($(now_ms) - start_ms))
   verify_exit_statuses
 }
 
@@ -328,10 +333,10 @@ run_round() {
 
   start_ms=$(now_ms)
   if [ "${kind#*:}" = cut ]; then
-    attempt_with_power_cut "$outcome" "${recipients[@]}"
+    attempt_with_power_cut "${recipients[@]}"
     settle "$listing"
   else
-    attempt_undisturbed "$outcome"
+    attempt_undisturbed
   fi
   lost_from_ms=$start_ms lost_to_ms=$(now_ms)
   # Nothing was rolled back, so the period is empty.
@@ -344,6 +349,7 @@ run_round() {
 
   verify_listed_revision "$listing"
   verify_services
+  verify_stored_configs
   verify_data
   verify_run_changes_nothing
   verify_lost_rows "$lost_from_ms" "$lost_to_ms"

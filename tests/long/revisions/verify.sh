@@ -54,6 +54,17 @@ verify_services() {
   assert_equal "the services" "$(on_manager service ls --format '{{.Name}}' | sort | xargs)" "${expected[*]}"
 }
 
+# The cluster may keep the configs of earlier good revisions, but none of a failed one. The API hides the
+# content of a secret, but each revision creates one together with its config.
+verify_stored_configs() {
+  local stored revision
+  stored=$(api_of 1 /configs | jq -er '.[].Spec.Data | @base64d' | sed -n 's/^revision=//p')
+  for revision in $stored; do
+    [[ " ${good_revisions[*]} " = *" $revision "* ]] || die "the cluster still has the config of revision $revision"
+  done
+  assert_equal "the number of secrets" "$(api_of 1 /secrets | jq length)" "$(wc -w <<<"$stored")"
+}
+
 verify_data() {
   assert_equal "the database's migrations" "$(query 'SELECT version FROM migrations ORDER BY 1' | xargs)" \
     "${applied[migrations]}"
