@@ -32,9 +32,9 @@ macro_rules! pages {
     };
 }
 
-static GUIDES: [Page; 12] = pages!["guides":
+static GUIDES: [Page; 13] = pages!["guides":
     "concepts", "hardware", "first-cluster", "two-machines", "from-compose", "https", "cloud",
-    "dead-node", "offsite-backup", "unattended", "remote-deploy", "web-managers",
+    "dead-node", "offsite-backup", "unattended", "site", "remote-deploy", "web-managers",
 ];
 
 static REFERENCE: [Page; 30] = pages!["reference":
