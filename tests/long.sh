@@ -13,7 +13,7 @@ cd "$top"
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
   standby:25 hint:10 boards:40 site:30 revisions:100 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2
   guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5
-  advisories:1 clone:30 vm:75 booted:30 arm:60)
+  advisories:1 clone:30 vm:75 booted:30 booted_site:35 arm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
   stack_config docker_swarm cloud connections metered)
@@ -179,6 +179,9 @@ stage_vm() {
 
 # The guide for two machines on two booted VMs with USB disks: upgrades, shutdowns, power cuts and cron.
 stage_booted() { tests/long/booted/run.sh; }
+
+# The guide for a site on booted copies of one disk image: forming, updates by Git and stick, and a replacement.
+stage_booted_site() { tests/long/booted/site.sh; }
 
 # The README, a read-only root and skep's memory on booted ARM machines: 64-bit with 16 KiB pages, and 32-bit.
 # Two emulated managers lose their leader on a busy host, so this needs an idle machine.

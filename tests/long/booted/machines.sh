@@ -32,11 +32,12 @@ start_network() {
 }
 
 stop_network() {
-  local link
+  local name
   registry_stop "$work/registry"
   kill "${server_pids[@]}"
   wait "${server_pids[@]}"
-  for link in tap-pi1 tap-pi2 lan; do ip link del "$link"; done
+  for name in "${!addresses[@]}"; do ip link del "tap-$name"; done
+  ip link del lan
 }
 
 # usage: ssh_to USER@MACHINE SSH_OPTION… COMMAND
