@@ -38,7 +38,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
-#[must_use]
 pub(crate) fn run() -> ExitCode {
     match start() {
         Ok(()) => ExitCode::SUCCESS,

@@ -305,7 +305,7 @@ const DOCKER_PREFIXES: [&str; 16] = [
 /// Finds the route of a decoded path without version.
 #[must_use]
 pub(crate) fn route<'a>(method: &str, path: &'a str) -> Route<'a> {
-    let path = path.strip_prefix('/').unwrap_or(path);
+    let path = path.trim_prefix('/');
     let (first, rest) = path.split_once('/').unwrap_or((path, ""));
     let archived_volume =
         path.strip_prefix("skep/volumes/").and_then(|rest| name_before(rest, "archive"));

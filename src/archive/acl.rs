@@ -33,7 +33,7 @@ pub fn is_acl(name: &[u8]) -> bool {
 /// The text of an attribute, with numeric IDs. `None` if the attribute is malformed.
 pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
     let mut text = String::new();
-    for entry in attribute.strip_prefix(&VERSION.to_le_bytes())?.chunks_exact(ENTRY_BYTES) {
+    for entry in attribute.strip_prefix(&VERSION.to_le_bytes())?.as_chunks::<ENTRY_BYTES>().0 {
         let (tag, bits) = (u16::from_le_bytes([entry[0], entry[1]]), u16::from(entry[2]));
         let (_, name, has_id) = TAGS.into_iter().find(|known| known.0 == tag)?;
         let id = u32::from_le_bytes(entry[4..].try_into().ok()?);
@@ -49,7 +49,7 @@ pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
 /// the ACL's mask, which may allow more than the owning group had.
 pub(super) fn mode_without_acl(mode: u32, attribute: &[u8]) -> u32 {
     let entries = attribute.strip_prefix(&VERSION.to_le_bytes()).unwrap_or_default();
-    let mut entries = entries.chunks_exact(ENTRY_BYTES);
+    let mut entries = entries.as_chunks::<ENTRY_BYTES>().0.iter();
     let group = entries.find(|entry| entry.starts_with(&OWNING_GROUP.to_le_bytes()));
     mode & (!0o070 | group.map_or(0, |entry| u32::from(entry[2]) << 3))
 }

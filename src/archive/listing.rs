@@ -16,7 +16,7 @@ pub fn for_each_file(archive: File, visit: &mut dyn FnMut(&Path, &Entry)) -> Res
     while let Some(entry) = tar.next_entry()? {
         if entry.kind != Kind::Directory {
             let path = Path::new(OsStr::from_bytes(&entry.path));
-            visit(path.strip_prefix(".").unwrap_or(path), &entry);
+            visit(path.trim_prefix("."), &entry);
         }
         tar.seek_past_data()?;
     }

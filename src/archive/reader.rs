@@ -210,7 +210,7 @@ impl<R: Read> TarStream<R> {
         } else if records.is_map_in_data {
             map.read_extents(self)?;
         }
-        for extent in records.numbers.chunks_exact(2) {
+        for extent in records.numbers.as_chunks::<2>().0 {
             map.push(extent[0], extent[1])?;
         }
         if map.data_bytes() == self.remaining { Ok(map) } else { Err(sparse::malformed()) }
@@ -556,7 +556,7 @@ mod tests {
         let twice = [extended(16, b'x'), extended(16, b'x')].concat();
         let entries = read_all(&twice).unwrap();
         assert_eq!(entries.iter().map(|entry| entry.xattrs.len()).collect::<Vec<_>>(), [16, 16]);
-        for flag in [b'x', b'g'] {
+        for flag in *b"xg" {
             let error = read_all(&extended(20, flag)).unwrap_err().to_string();
             assert_eq!(error, "an extended tar header exceeds the limit of 1048576 bytes");
         }

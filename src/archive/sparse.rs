@@ -111,7 +111,7 @@ impl SparseMap {
         let (mut map, mut block) = (Self { size, extents: Vec::new() }, *header);
         let mut fields = 386..482;
         loop {
-            let extents = block[fields.clone()].chunks_exact(HEADER_EXTENT_BYTES);
+            let extents = block[fields.clone()].as_chunks::<HEADER_EXTENT_BYTES>().0.iter();
             for extent in extents.take_while(|extent| extent[12] != 0) {
                 let number = |field| parse_number(field).ok_or_else(malformed);
                 map.push(number(&extent[..12])?, number(&extent[12..])?)?;

@@ -28,7 +28,7 @@ impl Rng {
     #[must_use]
     pub fn from_entropy(bytes: [u8; 32]) -> Self {
         let mut state = [1u64; 4];
-        for (word, chunk) in state.iter_mut().zip(bytes.chunks_exact(8)) {
+        for (word, chunk) in state.iter_mut().zip(bytes.as_chunks::<8>().0) {
             *word |= chunk.iter().fold(0, |acc, byte| acc << 8 | u64::from(*byte));
         }
         Self { state }

@@ -72,7 +72,6 @@ const DEMO_NAME: &str = "skep-demo";
 const HOST_VARIABLE: &str = "SKEP_HOST";
 
 /// Refuses an argument that is not UTF-8: Docker's API is JSON and could not carry it.
-#[must_use]
 pub fn reject_non_utf8_argument(arg: &std::ffi::OsStr) -> ExitCode {
     eprintln!("skep: the argument {arg:?} is not UTF-8 text");
     ExitCode::from(125)

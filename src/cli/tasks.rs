@@ -167,7 +167,7 @@ pub(crate) fn explain(task: &Task) -> Problem {
     let error = cause::lead_with_cause(&problem.cause);
     // runc's last clause says all about a program that cannot run.
     let error = error.find("exec: \"").map_or(&*error, |at| &error[at..]);
-    error.strip_prefix("task: ").unwrap_or(error).clone_into(&mut problem.cause);
+    error.trim_prefix("task: ").clone_into(&mut problem.cause);
     problem.single_line()
 }
 

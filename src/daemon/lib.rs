@@ -98,7 +98,6 @@ pub type StartMetrics = fn(TcpListener, Handle) -> io::Result<()>;
 pub type StopApi = Box<dyn FnOnce()>;
 
 /// Runs the daemon in the foreground until it is stopped.
-#[must_use]
 pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) -> ExitCode {
     let config = match Config::load(args) {
         Ok(config) => config,

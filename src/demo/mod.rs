@@ -39,7 +39,6 @@ fn context<E: Into<Box<dyn Error + Send + Sync>>>(
 }
 
 /// Runs the demo, or cleans up after one.
-#[must_use]
 pub(crate) fn run(name: &str, clean: bool) -> ExitCode {
     match demo(name, clean) {
         Ok(()) => ExitCode::SUCCESS,

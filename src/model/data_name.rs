@@ -160,8 +160,8 @@ mod tests {
     #[test]
     fn a_name_has_the_bytes_of_its_text() {
         for text in ["db", "/srv/shop/é"] {
-            let bytes = postcard::to_stdvec(text).unwrap();
-            assert_eq!(postcard::to_stdvec(&DataName::new(text)).unwrap(), bytes);
+            let bytes = postcard::to_vec(text).unwrap();
+            assert_eq!(postcard::to_vec(&DataName::new(text)).unwrap(), bytes);
             assert_eq!(postcard::from_bytes::<DataName>(&bytes).unwrap(), text);
             assert_eq!(serde_json::to_value(DataName::new(text)).unwrap(), text);
         }

@@ -437,7 +437,7 @@ mod tests {
         let text = missing().to_string();
         let released = schema::encode(&Refusal(missing()), 12).unwrap();
         assert_eq!(released.level, schema::BASE_LEVEL);
-        assert_eq!(released.bytes, postcard::to_stdvec(&text).unwrap());
+        assert_eq!(released.bytes, postcard::to_vec(&text).unwrap());
         assert_eq!(schema::decode(&released.bytes, 12), Some(Refusal(Problem::new(text))));
         let current = schema::encode(&Refusal(missing()), 13).unwrap();
         assert_eq!(schema::decode(&current.bytes, current.level), Some(Refusal(missing())));

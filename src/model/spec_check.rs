@@ -105,8 +105,7 @@ fn reject<T>(text: impl Into<String>) -> Result<T, SpecError> {
 }
 
 fn check_size(spec: &ServiceSpec) -> Result<(), SpecError> {
-    let size = postcard::ser_flavors::Size::default();
-    match postcard::serialize_with_flavor::<_, _, usize>(spec, size) {
+    match postcard::serialized_size(spec) {
         Ok(bytes) if bytes > SPEC_BYTES_MAX => reject(format!(
             "the service spec is too large: it has {bytes} bytes, and the limit is \
              {SPEC_BYTES_MAX}; move large values from its environment, labels or arguments into files"
@@ -486,7 +485,7 @@ mod tests {
             let bad = spec_with_label(label, "no");
             let error = bad.clone().validate_request().unwrap_err().to_string();
             assert!(error.contains(&format!("{label} must be \"true\" or")), "{error}");
-            postcard::from_bytes::<ValidSpec>(&postcard::to_stdvec(&bad).unwrap()).unwrap();
+            postcard::from_bytes::<ValidSpec>(&postcard::to_vec(&bad).unwrap()).unwrap();
         }
     }
 

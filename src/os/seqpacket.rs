@@ -98,12 +98,8 @@ pub fn listen_at(path: &Path) -> Result<OwnedFd, ControlError> {
 /// If accept fails, or the peer runs as another user. The connection is then closed.
 pub fn accept_at(listener: BorrowedFd<'_>) -> Result<Option<Channel>, ControlError> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
-    match accept4(listener.as_raw_fd(), flags) {
-        Ok(raw) => {
-            // SAFETY: the kernel just created this descriptor, and nothing else owns it.
-            let fd = unsafe { OwnedFd::from_raw_fd(raw) };
-            Channel::verify_peer(fd).map(Some)
-        }
+    match accept4(listener, flags) {
+        Ok(fd) => Channel::verify_peer(fd).map(Some),
         Err(Errno::EAGAIN | Errno::ECONNABORTED | Errno::EINTR) => Ok(None),
         Err(source) => Err(ControlError::Io { operation: "accept a connection", source }),
     }

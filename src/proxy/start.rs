@@ -133,7 +133,6 @@ enum StartError {
 }
 
 /// Runs `skep proxy` with the `arguments` that follow the subcommand.
-#[must_use]
 pub fn run(arguments: &[&str]) -> ExitCode {
     let args = match Args::from_args(&["skep proxy"], arguments) {
         Ok(mut args) => {

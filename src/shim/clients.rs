@@ -2,7 +2,7 @@
 //!
 //! Nothing blocks: a client that does not read its messages is disconnected.
 
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use nix::errno::Errno;
@@ -77,9 +77,7 @@ impl Clients {
     /// Accepts pending connections.
     pub(super) fn accept(&mut self) {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        while let Ok(fd) = accept4(self.listener.as_raw_fd(), flags) {
-            // SAFETY: accept4 just created the descriptor, and nothing else owns it.
-            let fd = unsafe { OwnedFd::from_raw_fd(fd) };
+        while let Ok(fd) = accept4(&self.listener, flags) {
             self.ever_connected = true;
             if self.clients.len() < CLIENTS_MAX {
                 self.clients.push((self.next_id, Client { fd, subscribed: false }));

@@ -88,10 +88,13 @@ pub(super) fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 /// Reports an error to the daemon, if it is still there.
 fn fail(control: impl AsFd, reason: &str) -> ExitCode {
+    report_failure(control, reason);
+    ExitCode::FAILURE
+}
+
+fn report_failure(control: impl AsFd, reason: &str) {
     let text = [&[FAILED], reason.as_bytes()].concat();
-    match nix::unistd::write(control, &text) {
-        Ok(_) | Err(_) => ExitCode::FAILURE,
-    }
+    let (Ok(_) | Err(_)) = nix::unistd::write(control, &text);
 }
 
 fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
@@ -181,7 +184,10 @@ impl Exec {
             if let Some(runc) = self.runc {
                 signal_group(runc, Signal::SIGKILL);
                 let timeout = self.args.timeout.as_secs();
-                fail(control, &format!("runc exec did not exit within {timeout} s and was killed"));
+                report_failure(
+                    control,
+                    &format!("runc exec did not exit within {timeout} s and was killed"),
+                );
                 return false;
             }
             self.signal(Signal::SIGKILL);
@@ -279,7 +285,7 @@ impl Exec {
             }
         };
         self.signal(Signal::SIGKILL);
-        fail(control, &reason);
+        report_failure(control, &reason);
         false
     }
 }

@@ -27,7 +27,6 @@ const FAULTS: [i32; 5] = [libc::SIGSEGV, libc::SIGBUS, libc::SIGFPE, libc::SIGIL
 type Signals = u64;
 
 /// Runs `docker-init -- PROGRAM ARGS…`. `args` excludes the program name.
-#[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     match args.peek().and_then(|flag| flag.to_str()) {

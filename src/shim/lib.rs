@@ -101,7 +101,6 @@ enum SetupError {
 /// Runs the `skep shim` subcommand with the arguments after it. A container's shim calls
 /// `lock_code` once it has forked, because it must forward logs and enforce its lease even while
 /// memory is short.
-#[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, lock_code: fn()) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|arg| arg == "exec").is_some() {

@@ -178,7 +178,7 @@ pub enum Message {
 
 /// Writes a message and the bytes that follow it.
 pub fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::Result<()> {
-    let encoded = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let encoded = postcard::to_vec(message).map_err(io::Error::other)?;
     let length = u32::try_from(encoded.len() + data.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&encoded)?;

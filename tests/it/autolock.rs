@@ -150,12 +150,12 @@ fn all_managers_lock_and_an_offline_one_gets_the_rotated_key() {
     third.wait("the node receives the rotated key", || {
         (std::fs::read(third.data_root().join(VAULT)).expect("a vault") != old).then_some(())
     });
-    for n in 0..3 {
-        cluster.nodes[n].stop_daemon();
+    for node in &mut cluster.nodes {
+        node.stop_daemon();
     }
-    for n in 0..3 {
-        cluster.nodes[n].start_daemon();
-        assert_eq!(state(&cluster.nodes[n]), "locked");
+    for node in &mut cluster.nodes {
+        node.start_daemon();
+        assert_eq!(state(node), "locked");
     }
     for node in &cluster.nodes[..2] {
         assert_eq!(unlock(node, &rotated_key).code, 0);

@@ -61,7 +61,7 @@ fn forward(client: &TcpStream, server: &TcpStream, delayed: &AtomicUsize) -> io:
     // A client tries TLS first, which the registry refuses.
     let is_http = first[0].is_ascii_uppercase();
     let take_one = |count: usize| count.checked_sub(1);
-    if is_http && delayed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take_one).is_ok() {
+    if is_http && delayed.try_update(Ordering::SeqCst, Ordering::SeqCst, take_one).is_ok() {
         thread::sleep(DELAY);
     }
     let copy = |mut from: &TcpStream, mut to: &TcpStream| {

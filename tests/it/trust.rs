@@ -112,9 +112,9 @@ fn gossip_key_rotates_every_twelve_hours() {
     let before = second.wait("keys", || gossip_keys(second));
     cluster.nodes[1].stop_daemon();
     cluster.nodes[0].stop_daemon();
-    for n in 0..2 {
+    for (n, node) in cluster.nodes.iter_mut().enumerate() {
         clocks.set_secs(n, 13 * 3_600);
-        cluster.nodes[n].start_daemon();
+        node.start_daemon();
     }
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     for node in [first, second] {

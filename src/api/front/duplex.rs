@@ -37,7 +37,7 @@ const MULTIPLEXED_SINCE: u16 = 42;
 
 /// The exec ID, if the request is `POST /exec/{id}/start`.
 pub(super) fn exec_start_id(head: &RequestHead) -> Option<&str> {
-    let id = head.unversioned_path().strip_prefix("/exec/")?.strip_suffix("/start")?;
+    let id = head.unversioned_path().strip_circumfix("/exec/", "/start")?;
     (head.method == "POST").then_some(id)
 }
 

@@ -361,7 +361,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),
         failover_obstacle: details.record(obstacle.unwrap_or_default()),
-        problem_kind: Some(status.problem_kind).filter(|_| !status.problem.is_empty()),
+        problem_kind: (!status.problem.is_empty()).then_some(status.problem_kind),
         problem: details.record(status.problem),
         destination_problem: details.record(status.destination_problem),
         lacks_only_image: false,

@@ -114,7 +114,7 @@ fn set_operations_match_std() {
 fn encodings_and_errors_match_std() {
     fn encode<T: Serialize + DeserializeOwned + Debug>(json: &str) -> String {
         match serde_json::from_str::<T>(json) {
-            Ok(it) => format!("{:?}", (&it, postcard::to_stdvec(&it), serde_json::to_string(&it))),
+            Ok(it) => format!("{:?}", (&it, postcard::to_vec(&it), serde_json::to_string(&it))),
             Err(error) => error.to_string(),
         }
     }

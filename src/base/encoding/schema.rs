@@ -16,6 +16,7 @@
 //! one call. The results depend only on the arguments.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -116,11 +117,14 @@ pub struct Encoded {
 
 /// Encodes `value` at the lowest level that keeps its [`Since`] fields, and its [`Advisory`]
 /// fields up to `advisory_limit`.
-pub fn encode<T: Serialize + ?Sized>(value: &T, advisory_limit: u32) -> postcard::Result<Encoded> {
+pub fn encode<T: Serialize + ?Sized>(
+    value: &T,
+    advisory_limit: u32,
+) -> Result<Encoded, postcard::SerializerError<Infallible, Infallible>> {
     let mut level = BASE_LEVEL;
     // A field that one pass skipped may itself contain newer fields.
     loop {
-        let (bytes, pass) = Pass::new(level, advisory_limit).run(|| postcard::to_allocvec(value));
+        let (bytes, pass) = Pass::new(level, advisory_limit).run(|| postcard::to_vec(value));
         if pass.needed == level {
             return Ok(Encoded { bytes: bytes?, level, lossy: pass.lossy });
         }

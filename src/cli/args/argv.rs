@@ -438,7 +438,7 @@ impl Flags {
                 continue;
             }
             if !tail.is_empty() {
-                self.set(command, flag, tail.strip_prefix('=').unwrap_or(tail))?;
+                self.set(command, flag, tail.trim_prefix('='))?;
                 return Ok(rest);
             }
             let Some((value, after)) = rest.split_first() else {

@@ -32,7 +32,7 @@ impl SshTarget {
             Some((host, port)) if !address.ends_with(']') => (host, Some(port)),
             _ => (address, None),
         };
-        let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let bracketed = host.strip_circumfix('[', ']');
         if !bracketed.map_or(is_word(host, ""), |address| address.parse::<Ipv6Addr>().is_ok()) {
             return Err("HOST must be a host name, an IPv4 address or an IPv6 address in brackets");
         }

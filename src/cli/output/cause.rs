@@ -33,11 +33,11 @@ const NETWORK_ERRORS: [&str; 5] =
 pub(crate) fn lead_with_cause(error: &str) -> String {
     // The output of a health check may contain any of the other fragments.
     if let Some((_, reason)) = error.split_once("dockerexec: unhealthy container (") {
-        let reason = reason.strip_suffix(')').unwrap_or(reason);
-        return format!("unhealthy: {}", reason.strip_prefix("its health ").unwrap_or(reason));
+        let reason = reason.trim_suffix(')');
+        return format!("unhealthy: {}", reason.trim_prefix("its health "));
     }
     if let Some(exit) = error.strip_suffix(": OOM killed") {
-        return format!("OOM killed: {}", exit.strip_prefix("task: ").unwrap_or(exit));
+        return format!("OOM killed: {}", exit.trim_prefix("task: "));
     }
     if let Some(rest) = error.strip_prefix("invalid mount config for type ")
         && let Some((_, reason)) = rest.split_once(": ")

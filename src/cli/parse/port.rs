@@ -115,7 +115,7 @@ fn parse_short(text: &str) -> Result<Vec<PortConfig>, String> {
     let (host_part, target) = text.rsplit_once(':').unwrap_or(("", text));
     let (address, published) = host_part.rsplit_once(':').unwrap_or(("", host_part));
     let (target, protocol) = target.split_once('/').unwrap_or((target, "tcp"));
-    let address = address.strip_prefix('[').and_then(|a| a.strip_suffix(']')).unwrap_or(address);
+    let address = address.strip_circumfix('[', ']').unwrap_or(address);
     if !address.is_empty() {
         check_address(address)?;
     }

@@ -98,7 +98,7 @@ pub(crate) fn host(text: &str) -> Result<(String, String), String> {
     if address == HOST_GATEWAY {
         return Ok((name.to_owned(), address.to_owned()));
     }
-    let inner = address.strip_prefix('[').and_then(|a| a.strip_suffix(']'));
+    let inner = address.strip_circumfix('[', ']');
     let address = inner.unwrap_or(address);
     if ip(address).is_err() {
         return Err(format!("invalid IP address in add-host: \"{address}\""));
@@ -127,7 +127,7 @@ pub(crate) fn ip(text: &str) -> Result<(), String> {
 /// A DNS search domain; `.` switches searching off.
 pub(crate) fn domain(text: &str) -> Result<(), String> {
     let name = text.trim_matches(' ');
-    let labels = name.strip_suffix('.').unwrap_or(name).split('.');
+    let labels = name.trim_suffix('.').split('.');
     let label = |part: &str| {
         !part.is_empty()
             && part.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')

@@ -87,5 +87,5 @@ pub(super) fn host_ip(text: &str, _: &Node) -> Result<Value, String> {
 
 /// Removes the brackets around an IPv6 address.
 pub(super) fn without_brackets(address: &str) -> &str {
-    address.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(address)
+    address.strip_circumfix('[', ']').unwrap_or(address)
 }

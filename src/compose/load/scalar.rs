@@ -100,7 +100,7 @@ pub(super) fn tmpfs_mode(text: &str, node: &Node) -> Parsed {
 fn mode(text: &str, node: &Node) -> Result<u16, String> {
     let read =
         |digits, radix| u16::from_str_radix(digits, radix).ok().filter(|mode| *mode <= 0o7777);
-    let octal = read(text.strip_prefix("0o").unwrap_or(text), 8);
+    let octal = read(text.trim_prefix("0o"), 8);
     let mode = match (octal, read(text, 10)) {
         (Some(octal), Some(decimal @ 8..)) if matches!(node.value, Value::Int(_)) => {
             match (is_conventional(octal), is_conventional(decimal)) {

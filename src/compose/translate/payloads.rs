@@ -19,7 +19,7 @@ pub(super) const fn section(kind: PayloadKind) -> &'static str {
 pub(super) fn secrets(scope: &Scope<'_>, service: &Field<'_>) -> Vec<SecretReference> {
     let reference = |(secret_name, mut file): (String, FileTarget)| {
         // Templates name a secret by its target, which Docker keeps relative.
-        file.name = file.name.strip_prefix("/run/secrets/").unwrap_or(&file.name).to_owned();
+        file.name = file.name.trim_prefix("/run/secrets/").to_owned();
         SecretReference { file: Some(file), secret_name, secret_id: String::new() }
     };
     references(scope, PayloadKind::Secret, service).into_iter().map(reference).collect()

@@ -358,7 +358,7 @@ mod tests {
                 };
                 let is_removed = nodes.is_empty();
                 nodes.push(node);
-                let response = Some(Message::Refused(Refusal::Removed)).filter(|_| is_removed);
+                let response = is_removed.then_some(Message::Refused(Refusal::Removed));
                 welcomed.respond(&response.unwrap_or(Message::Joined(joined))).await.unwrap();
             }
             nodes

@@ -48,7 +48,7 @@ pub struct Response {
 /// Encodes a name in lower case. `None` if a label is empty or a length limit is exceeded.
 pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
     let mut encoded = Vec::new();
-    for label in name.strip_suffix('.').unwrap_or(name).split('.') {
+    for label in name.trim_suffix('.').split('.') {
         let length = u8::try_from(label.len()).ok();
         encoded.push(length.filter(|length| (1..=LABEL_BYTES_MAX).contains(length))?);
         encoded.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));

@@ -199,7 +199,7 @@ impl Archive<'_> {
         let config_bytes = self.document(&entry.config)?;
         let digest = digest_of(&config_bytes);
         // Docker names the file after its digest, so the two must match.
-        let stem = entry.config.strip_suffix(".json").unwrap_or(&entry.config);
+        let stem = entry.config.trim_suffix(".json");
         let stem = stem.rsplit('/').next().unwrap_or_default();
         if let Some(expected) = Digest::from_hex(stem).filter(|expected| *expected != digest) {
             let what = format!("configuration {}", entry.config);

@@ -285,7 +285,7 @@ impl State {
         if let Some(root) = root.filter(|root| root.is_loaded()) {
             return Ok(root.id);
         }
-        let prefix = name.strip_prefix("sha256:").unwrap_or(name);
+        let prefix = name.trim_prefix("sha256:");
         let is_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
         let display_name = reference.map_or_else(|| name.to_owned(), |r| r.to_string());
         if prefix.is_empty() || prefix.len() > 64 || !prefix.chars().all(is_hex) {

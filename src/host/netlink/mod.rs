@@ -24,10 +24,10 @@ pub(crate) use link::Link;
 pub(crate) use link::Mac;
 pub use link::VethPair;
 use message::{HEADER_LEN, Request, Response, attributes, messages};
-use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use netlink_sys::{Socket as RawSocket, SocketAddr};
 pub(crate) use nftables::{NftEvents, nft_tables};
 use nix::errno::Errno;
+use nix::libc::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
 pub use route::{Route, RouteKind};
@@ -126,15 +126,15 @@ impl Socket {
         Self::open_protocol(NETLINK_NETFILTER)
     }
 
-    fn open_protocol(protocol: isize) -> Result<Self> {
-        let mut raw = RawSocket::new(protocol).map_err(NetlinkError::Open)?;
+    fn open_protocol(protocol: i32) -> Result<Self> {
+        let raw = RawSocket::new(protocol).map_err(NetlinkError::Open)?;
         raw.bind_auto().map_err(NetlinkError::Open)?;
         let timeout = TimeVal::seconds(RECEIVE_TIMEOUT_SECS);
         setsockopt(&raw, sockopt::ReceiveTimeout, &timeout)
             .map_err(|e| NetlinkError::Open(e.into()))?;
         // Optional features of newer kernels: filtered dumps and extended ACKs.
         for (feature, result) in [
-            ("strict checks", raw.set_netlink_get_strict_chk(true)),
+            ("strict checks", raw.set_netlink_strict_chk(true)),
             ("short errors", raw.set_cap_ack(true)),
             ("explained errors", raw.set_ext_ack(true)),
         ] {

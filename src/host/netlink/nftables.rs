@@ -7,9 +7,9 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use netlink_sys::{Socket as RawSocket, SocketAddr};
 use nix::errno::Errno;
+use nix::libc::NETLINK_NETFILTER;
 use nix::sys::socket::{MsgFlags, recv};
 
 use super::{NetlinkError, Request, Response, Result, Socket, attributes, messages};
@@ -69,10 +69,10 @@ pub(crate) struct NftEvents {
 impl NftEvents {
     /// Subscribes to changes.
     pub(crate) fn open() -> Result<Self> {
-        let mut raw = RawSocket::new(NETLINK_NETFILTER).map_err(NetlinkError::Open)?;
+        let raw = RawSocket::new(NETLINK_NETFILTER).map_err(NetlinkError::Open)?;
         raw.bind(&SocketAddr::new(0, 0)).map_err(NetlinkError::Open)?;
         raw.add_membership(GROUP).map_err(NetlinkError::Open)?;
-        raw.set_non_blocking(true).map_err(NetlinkError::Open)?;
+        raw.set_nonblocking(true).map_err(NetlinkError::Open)?;
         Ok(Self { raw })
     }
 

@@ -11,7 +11,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::ring::cipher_suite::{
     TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256,
 };
-use rustls::crypto::ring::{default_provider, kx_group, sign};
+use rustls::crypto::ring::{kx_group, sign};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -98,7 +98,7 @@ fn provider(has_aes: bool) -> CryptoProvider {
     if has_aes {
         cipher_suites.insert(0, TLS13_AES_128_GCM_SHA256);
     }
-    CryptoProvider { cipher_suites, kx_groups: vec![kx_group::X25519], ..default_provider() }
+    CryptoProvider { cipher_suites, kx_groups: vec![kx_group::X25519], ..ring_provider() }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -116,8 +116,14 @@ fn has_aes() -> bool {
     false
 }
 
+/// The algorithms of ring, which all TLS in skep uses.
+#[expect(deprecated, reason = "its replacement, aws-lc-rs, would be a second crypto library")]
+pub(crate) fn ring_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 fn algorithms() -> WebPkiSupportedAlgorithms {
-    default_provider().signature_verification_algorithms
+    ring_provider().signature_verification_algorithms
 }
 
 #[derive(Debug)]

@@ -257,7 +257,7 @@ mod tests {
             roots: vec![vec![4, 5], vec![6]],
             received: Wall(300),
         };
-        let bytes = postcard::to_allocvec(&file).unwrap();
+        let bytes = postcard::to_vec(&file).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/credentials-1.hex"]
             .assert_eq(&(hex + "\n"));
@@ -265,7 +265,7 @@ mod tests {
         let secret = Secret::new([7; 32]);
         let key = secret.seal_with([0x22; 32], PURPOSE, &certificate, &key);
         let bytes =
-            postcard::to_allocvec(&CredentialsFile { key, certificate, roots, received }).unwrap();
+            postcard::to_vec(&CredentialsFile { key, certificate, roots, received }).unwrap();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         expect_test::expect_file!["../../../tests/data/wire/credentials-2.hex"]
             .assert_eq(&(hex + "\n"));

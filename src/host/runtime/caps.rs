@@ -119,7 +119,7 @@ fn parse_names(inputs: &[String]) -> Result<(bool, Vec<&'static str>), RuntimeEr
     let mut names = Vec::new();
     for input in inputs {
         let upper = input.to_ascii_uppercase();
-        let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
+        let name = upper.trim_prefix("CAP_");
         if name == "ALL" {
             all = true;
             continue;

@@ -16,7 +16,7 @@ pub fn parse(text: &str) -> Result<i32, RuntimeError> {
         return Some(value).filter(|n| (1..=RT_MAX).contains(n)).ok_or_else(invalid);
     }
     let upper = text.to_ascii_uppercase();
-    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let name = upper.trim_prefix("SIG");
     let real_time = |rest: &str, from: i32, sign: i32| {
         let offset = if rest.is_empty() { Some(0) } else { rest[1..].parse::<i32>().ok() };
         let value = offset.map(|offset| from + sign * offset);

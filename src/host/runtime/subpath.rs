@@ -42,7 +42,7 @@ impl Subpath {
         path: &str,
     ) -> Result<Self, RuntimeError> {
         let path = RootDir::open(&root)?.resolve(Path::new(path))?;
-        let path = path.strip_prefix("/").unwrap_or(&path).to_owned();
+        let path = path.trim_prefix("/").to_owned();
         let no_copy = matches!(mount.kind, MountKind::Volume { no_copy: true, .. });
         Ok(Self { volume, root, path, read_only: mount.read_only, no_copy })
     }

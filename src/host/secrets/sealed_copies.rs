@@ -168,7 +168,7 @@ impl SealedCopies {
 }
 
 fn encode_plaintext(key: &Key, content: &Content, path: &Path) -> Result<Vec<u8>, FileError> {
-    postcard::to_stdvec(&(key, content))
+    postcard::to_vec(&(key, content))
         .map_err(|err| FileError::new("encode", path, io::Error::other(err)))
 }
 

@@ -272,8 +272,7 @@ pub(super) fn spec_bytes(spec: &ServiceSpec) -> u64 {
 }
 
 fn encoded_size(data: &impl serde::Serialize) -> usize {
-    let size_estimate = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor(data, size_estimate).unwrap_or(0)
+    postcard::serialized_size(data).unwrap_or(0)
 }
 
 #[cfg(test)]

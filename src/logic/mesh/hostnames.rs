@@ -28,7 +28,7 @@ pub(crate) fn task_hostname(context: &Context<'_>) -> String {
 
 /// Empty labels are invalid, which excludes the route table's reserved names.
 fn dns_name(hostname: &str) -> Option<String> {
-    let name = hostname.strip_suffix('.').unwrap_or(hostname).to_ascii_lowercase();
+    let name = hostname.trim_suffix('.').to_ascii_lowercase();
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
             && label.bytes().all(|it| it.is_ascii_graphic())

@@ -20,8 +20,7 @@ pub(super) fn payload_bytes(object: &Stored) -> usize {
 
 /// The encoded size. A spec can be as large as an entry, and every task holds a copy.
 fn size<T: Serialize>(object: &T) -> usize {
-    let size = postcard::ser_flavors::Size::default();
-    postcard::serialize_with_flavor(object, size).unwrap_or(0)
+    postcard::serialized_size(object).unwrap_or(0)
 }
 
 impl Effect {

@@ -87,8 +87,8 @@ fn expand_with<'a>(
         // Trim only literal text, not the output of an action.
         let literal = if trim_left { literal.trim_end_matches(SPACES) } else { literal };
         out.extend_from_slice(literal.as_bytes());
-        let action = action.strip_prefix("- ").unwrap_or(action);
-        let action = action.strip_suffix(" -").unwrap_or(action).trim();
+        let action = action.trim_prefix("- ");
+        let action = action.trim_suffix(" -").trim();
         out.extend_from_slice(&resolve(action).map_err(|error| (offset, error))?);
         rest = &inner[end + 2..];
         if trim_right {
@@ -119,8 +119,8 @@ fn evaluate(action: &str, context: Option<&Context<'_>>) -> Result<String, Templ
     if let Some(rest) = action.strip_prefix("index ") {
         let (map, key) = rest.trim().split_once(' ').unwrap_or((rest, ""));
         let key = key.trim();
-        let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-        let raw = key.strip_prefix('`').and_then(|key| key.strip_suffix('`'));
+        let quoted = key.strip_circumfix('"', '"');
+        let raw = key.strip_circumfix('`', '`');
         let Some(key) = quoted.or(raw) else {
             return Err(TemplateError::Operand(key.to_owned()));
         };

@@ -265,7 +265,7 @@ fn is_domain(text: &str) -> bool {
     if port.is_some_and(|port| port.is_empty() || !port.bytes().all(|b| b.is_ascii_digit())) {
         return false;
     }
-    if let Some(address) = host.strip_prefix('[').and_then(|h| h.strip_suffix(']')) {
+    if let Some(address) = host.strip_circumfix('[', ']') {
         return !address.is_empty() && address.bytes().all(|b| b.is_ascii_hexdigit() || b == b':');
     }
     host.split('.').all(|label| {

@@ -324,7 +324,7 @@ pub(super) fn file_name(sequence: u64, first_index: u64) -> String {
 
 /// Sequence and first index of a segment's file name.
 pub(super) fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let (sequence, index) = name.strip_prefix("wal-")?.strip_suffix(".seg")?.split_once('-')?;
+    let (sequence, index) = name.strip_circumfix("wal-", ".seg")?.split_once('-')?;
     let found = (sequence.parse().ok()?, index.parse().ok()?);
     (file_name(found.0, found.1) == name).then_some(found)
 }

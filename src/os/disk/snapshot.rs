@@ -145,7 +145,7 @@ pub(super) fn file_name((index, term): (u64, u64)) -> String {
 
 /// Index and term of a snapshot's file name.
 pub(super) fn parse_name(name: &str) -> Option<(u64, u64)> {
-    let (index, term) = name.strip_prefix("snapshot-")?.strip_suffix(".snap")?.split_once('-')?;
+    let (index, term) = name.strip_circumfix("snapshot-", ".snap")?.split_once('-')?;
     let position = (index.parse().ok()?, term.parse().ok()?);
     (file_name(position) == name).then_some(position)
 }

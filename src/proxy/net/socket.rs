@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::ops::RangeInclusive;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use nix::errno::Errno;
@@ -191,9 +191,7 @@ pub(crate) fn resume_listening(listener: BorrowedFd<'_>) -> nix::Result<()> {
 
 /// Accepts one connection.
 pub(crate) fn accept(listener: BorrowedFd<'_>) -> nix::Result<OwnedFd> {
-    let raw = accept4(listener.as_raw_fd(), FLAGS)?;
-    // SAFETY: the kernel has just created this descriptor, and nothing else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(raw) })
+    accept4(listener, FLAGS)
 }
 
 /// Starts a connection, from `source` if given. The socket becomes writable when the attempt

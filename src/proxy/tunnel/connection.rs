@@ -367,10 +367,10 @@ impl Tunnel {
             if budget == 0 {
                 return Step::Yield;
             }
-            let mut slices = buffers.plain.chunks_exact_mut(RECORD_BYTES);
+            let mut slices = buffers.plain.as_chunks_mut::<RECORD_BYTES>().0.iter_mut();
             let prefix = if self.datagrams { LENGTH_BYTES } else { 0 };
             let mut slices: [IoSliceMut<'_>; BATCH_RECORDS] = std::array::from_fn(|at| {
-                let space = slices.next().unwrap_or_default();
+                let space = slices.next().map_or_default(|record| record.as_mut_slice());
                 let from = if at == 0 { HEADER_BYTES + prefix } else { HEADER_BYTES };
                 IoSliceMut::new(space.get_mut(from..).unwrap_or_default())
             });
@@ -417,7 +417,7 @@ impl Tunnel {
     /// Encrypts and sends the bytes in `buffers.plain`, followed by FIN if `last`.
     fn send_data(&mut self, mut bytes: usize, last: bool, buffers: &mut Buffers) {
         let mut at = 0;
-        for record in buffers.plain.chunks_exact_mut(RECORD_BYTES) {
+        for record in buffers.plain.as_chunks_mut::<RECORD_BYTES>().0 {
             let length = bytes.min(DATA_BYTES);
             if length == 0 {
                 break;

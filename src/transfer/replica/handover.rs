@@ -52,7 +52,7 @@ impl Replica {
         let lost = self.state.points.iter().rposition(is_damaged).map_or(0, |at| at + 1);
         self.state.points.drain(..lost);
         let state = State { members, points: Vec::new(), ..self.state.clone() };
-        let published = postcard::to_stdvec(&self.publication_clock()).unwrap_or_default();
+        let published = postcard::to_vec(&self.publication_clock()).unwrap_or_default();
         channel.send_data(&Message::History(Box::new(state)), &published)?;
         for point in &self.state.points {
             channel.send(&Message::Point(point.clone()))?;

@@ -132,7 +132,7 @@ mod tests {
         let lines = [
             wire::encode(Kind::ROUND_COUNTERS, VERSION, &counts, 99).unwrap(),
             wire::encode(Kind::ROUND_ORIGIN, VERSION, &stored, 99).unwrap(),
-            postcard::to_stdvec(&Some(Origin { counts, is_last: true })).unwrap(),
+            postcard::to_vec(&Some(Origin { counts, is_last: true })).unwrap(),
         ];
         expect_test::expect_file!["../../../tests/data/wire/round-counters-1.txt"]
             .assert_eq(&String::from_iter(lines.map(|it| hex(it) + "\n")));

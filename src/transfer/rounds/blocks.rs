@@ -52,7 +52,7 @@ pub(super) fn hash(seed: u64, block: &[u8]) -> u64 {
 
 /// The hash of a file's type, size and metadata. It is never 0.
 pub(super) fn hash_header(seed: u64, kind: &FileKind, metadata: &Metadata) -> io::Result<u64> {
-    let encoded = postcard::to_stdvec(&(kind, metadata)).map_err(io::Error::other)?;
+    let encoded = postcard::to_vec(&(kind, metadata)).map_err(io::Error::other)?;
     Ok(hash(seed, &encoded).max(1))
 }
 

@@ -78,7 +78,7 @@ pub fn send(
         next_token: index::random()?,
         seed: index.seed,
     };
-    let counts = postcard::to_stdvec(&index.counters.read(source.tree)).unwrap_or_default();
+    let counts = postcard::to_vec(&index.counters.read(source.tree)).unwrap_or_default();
     channel.send_data(&Message::Round(RoundMessage::Begin(begin)), &counts)?;
     match channel.receive()? {
         Message::Accept => {}
@@ -106,7 +106,7 @@ pub fn send(
     };
     let end = result.as_ref().map_or(RoundMessage::Suspend, |it| RoundMessage::Commit(*it));
     let origin = result.is_ok().then(|| index.counters.commit(source.tree)).flatten();
-    let trailer = postcard::to_stdvec(&(index.hints.method(), origin)).unwrap_or_default();
+    let trailer = postcard::to_vec(&(index.hints.method(), origin)).unwrap_or_default();
     channel.send_data(&Message::Round(end), &trailer)?;
     channel.expect(&Message::Accept)?;
     index.token = begin.next_token;
@@ -161,7 +161,7 @@ impl Begin {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let index = self.read_index(tree, listed)?;
-        let clock = postcard::to_stdvec(&source_clock).unwrap_or_default();
+        let clock = postcard::to_vec(&source_clock).unwrap_or_default();
         channel.send_data(&Message::Round(RoundMessage::Describe(0)), &clock)?;
         index.send(channel)
     }

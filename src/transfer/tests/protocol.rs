@@ -184,7 +184,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         promotion: Some(2),
         is_damaged: true,
     };
-    let encoded = messages.iter().map(postcard::to_stdvec).chain([postcard::to_stdvec(&state)]);
+    let encoded = messages.iter().map(postcard::to_vec).chain([postcard::to_vec(&state)]);
     let lines = encoded.map(|bytes| {
         bytes.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
     });
@@ -200,7 +200,7 @@ fn compact_undo_logs_and_methods_keep_their_encoding() {
         Message::Compressed,
         Message::Round(RoundMessage::CompressedBlock(3)),
     ];
-    let encoded = postcard::to_stdvec(&(messages, Method::Hint, Method::SwitchedOff)).unwrap();
+    let encoded = postcard::to_vec(&(messages, Method::Hint, Method::SwitchedOff)).unwrap();
     assert_eq!(encoded, [20, 5, 1, 2, 23, 19, 7, 3, 2, 8]);
 }
 
@@ -215,8 +215,8 @@ fn the_messages_of_a_switchover_keep_their_encoding() {
         ReceiveHistory,
         ReuseFiles { written: 5 },
     ];
-    assert_eq!(postcard::to_stdvec(&actions).unwrap(), [9, 10, 11, 12, 13, 14, 5]);
-    assert_eq!(postcard::to_stdvec(&Message::History(Box::default())).unwrap()[0], 21);
+    assert_eq!(postcard::to_vec(&actions).unwrap(), [9, 10, 11, 12, 13, 14, 5]);
+    assert_eq!(postcard::to_vec(&Message::History(Box::default())).unwrap()[0], 21);
 }
 
 #[test]
@@ -227,10 +227,10 @@ fn the_messages_of_a_comparison_keep_their_encoding() {
         RoundMessage::Response(Response { header: 4, blocks: vec![(5, [6; 8])] }),
         RoundMessage::Comparing,
     ];
-    let encoded = postcard::to_stdvec(&messages).unwrap();
+    let encoded = postcard::to_vec(&messages).unwrap();
     assert_eq!(encoded, [8, 1, b'a', 2, 3, 9, 4, 1, 5, 6, 6, 6, 6, 6, 6, 6, 6, 10]);
     let actions = [NodeAction::SendSlice(Span(7)), NodeAction::ReceiveSlice];
-    assert_eq!(postcard::to_stdvec(&actions).unwrap(), [16, 7, 17]);
+    assert_eq!(postcard::to_vec(&actions).unwrap(), [16, 7, 17]);
 }
 
 fn standby_requests(holder: NodeId, data: &[DataName]) -> [Message; 9] {

@@ -60,8 +60,7 @@ fn managers(node: &Node) -> Option<Vec<(String, bool)>> {
     let manager = |node: &serde_json::Value| {
         let status = &node["ManagerStatus"];
         let is_reachable = status["Reachability"] == "reachable";
-        Some((status["Addr"].as_str()?.to_owned(), status["Leader"] == true))
-            .filter(|_| is_reachable)
+        is_reachable.then_some((status["Addr"].as_str()?.to_owned(), status["Leader"] == true))
     };
     let mut managers: Vec<_> = nodes.as_array()?.iter().filter_map(manager).collect();
     managers.sort();

@@ -168,7 +168,9 @@ fn rpc(bytes: &[u8]) {
 /// which no mutation would keep valid.
 fn tar(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
-    for block in bytes.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+    for block in
+        bytes.as_chunks_mut::<512>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar"))
+    {
         block[148..156].fill(b' ');
         let sum: u32 = block.iter().copied().map(u32::from).sum();
         block[148..155].copy_from_slice(format!("{sum:06o}\0").as_bytes());

@@ -193,8 +193,9 @@ impl Machine {
             claims: self.runtime.volumes.persisted_claims().clone(),
             local_stops: <_>::default(),
             // Mesh records survive only a graceful shutdown.
-            previous_mesh: Some(std::mem::take(&mut self.cached_mesh))
-                .filter(|_| rng.one_in(2))
+            previous_mesh: rng
+                .one_in(2)
+                .then_some(std::mem::take(&mut self.cached_mesh))
                 .or_else(|| Some(MeshRecords::default())),
         };
         let mut worker = WorkerQueue::new(Worker::new(config, clock_now), false);

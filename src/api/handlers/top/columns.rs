@@ -40,7 +40,7 @@ const COLUMNS: &[(&[(&str, &str)], Formatter)] = &[
     (&[("stime", "STIME"), ("start_time", "START")], start_time),
     (&[("etime", "ELAPSED")], |it, _| {
         let text = clock_time(it.elapsed);
-        text.strip_prefix("00:").unwrap_or(&text).to_owned()
+        text.trim_prefix("00:").to_owned()
     }),
     (&[("etimes", "ELAPSED")], |it, _| it.elapsed.as_secs().to_string()),
     (&[("time", "TIME"), ("cputime", "TIME")], |it, _| clock_time(it.cpu_time)),

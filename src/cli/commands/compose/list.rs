@@ -73,7 +73,7 @@ const PROJECTS_WITH_REVISIONS: Listing<'_> =
     Listing { table: "{{.Name}}\t{{.Status}}\t{{.ConfigFiles}}\t{{.Revision}}", ..PROJECTS };
 
 pub(super) fn containers(args: &Ps, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
-    let filter = args.filter.as_deref().map(|it| it.strip_prefix("status=").unwrap_or(it));
+    let filter = args.filter.as_deref().map(|it| it.trim_prefix("status="));
     let parse = |name: &str| {
         let known = || STATES.map(RunState::as_str).join(", ");
         RunState::from_name(name)

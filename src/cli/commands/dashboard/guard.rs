@@ -82,7 +82,7 @@ impl Guard {
             Some((name, port)) if port.parse::<u16>().is_ok() => name,
             Some(_) | None => host,
         };
-        let unbracketed = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let unbracketed = name.strip_circumfix('[', ']');
         let ip = unbracketed.unwrap_or(name).parse::<IpAddr>();
         ip.is_ok_and(|ip| ip.is_loopback() || !self.is_loopback)
             || self.names.iter().any(|known| known.eq_ignore_ascii_case(name))

@@ -83,7 +83,7 @@ fn bind(listen: Option<&str>) -> Result<TcpListener, CliError> {
 
 /// Parses `IP:PORT`, `IP`, `PORT` or `localhost:PORT`.
 fn parse_address(text: &str) -> Result<SocketAddr, CliError> {
-    let port = text.strip_prefix("localhost:").unwrap_or(text);
+    let port = text.trim_prefix("localhost:");
     text.parse()
         .or_else(|_no_port| text.parse().map(|ip| SocketAddr::new(ip, DEFAULT_PORT)))
         .or_else(|_no_ip| port.parse().map(|port| SocketAddr::new(LOOPBACK, port)))

@@ -139,7 +139,7 @@ fn tokenize(text: &str) -> Result<Vec<Token>, TemplateError> {
             before = before.trim_end();
         }
         trim = action.ends_with(" -");
-        let action = action.strip_suffix(" -").unwrap_or(action).trim();
+        let action = action.trim_suffix(" -").trim();
         out.push(Token::Text(before.to_owned()));
         if !(action.starts_with("/*") && action.ends_with("*/")) {
             out.push(Token::Action(action.to_owned()));

@@ -358,10 +358,8 @@ impl Standbys {
         let daily_bytes = written.and_then(|it| self.add_wear(request, it, result.is_ok()));
         result?;
         let stored = RoundMessage::Stored(replica.state.summary.source_clock);
-        channel.send_data(
-            &Message::Round(stored),
-            &postcard::to_stdvec(&daily_bytes).unwrap_or_default(),
-        )
+        channel
+            .send_data(&Message::Round(stored), &postcard::to_vec(&daily_bytes).unwrap_or_default())
     }
 
     /// Counts what this thread has written since it had written `before`. Returns the daily amount.

@@ -36,7 +36,7 @@ const DEBIAN_HOSTNAME_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
 
 /// Whether `host` is in the `.local` domain.
 pub(super) fn is_local_name(host: &str) -> bool {
-    let host = host.strip_suffix('.').unwrap_or(host);
+    let host = host.trim_suffix('.');
     host.rsplit_once('.').is_some_and(|(_, domain)| domain.eq_ignore_ascii_case("local"))
 }
 

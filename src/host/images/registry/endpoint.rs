@@ -285,7 +285,7 @@ impl<'a> Endpoint<'a> {
             }
             (Some(Challenge::Bearer { realm, service, scope }), _) => {
                 let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.path));
-                let scope = Some(scope).filter(|_| !request.is_login);
+                let scope = (!request.is_login).then_some(scope);
                 let encode = |(key, value): (_, Option<String>)| {
                     Some(format!("{key}={}", percent_encode(&value?)))
                 };

@@ -120,6 +120,6 @@ fn send_request(
     let data = [IoSlice::new(b"x")];
     sendmsg::<()>(control.as_raw_fd(), &data, &rights, MsgFlags::MSG_NOSIGNAL, None)?;
     drop(fds);
-    control.write_all(&postcard::to_stdvec(request).map_err(io::Error::other)?)?;
+    control.write_all(&postcard::to_vec(request).map_err(io::Error::other)?)?;
     control.shutdown(Shutdown::Write)
 }

@@ -116,7 +116,7 @@ fn file_format_is_stable() {
     ];
     let mut text = String::new();
     for file in files {
-        let bytes = postcard::to_allocvec(&file).unwrap();
+        let bytes = postcard::to_vec(&file).unwrap();
         text += &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         text.push('\n');
     }

@@ -20,7 +20,7 @@ impl Planner<'_> {
     /// The node for a group that the claim on one volume does not keep together or with its binds.
     pub(super) fn pin_group(&self, group: &Placement<'_>) -> Option<NodeId> {
         let Placement { members, found, nodes, .. } =
-            Some(group).filter(|_| !self.catalog.has_level(LEVEL, &[]))?;
+            (!self.catalog.has_level(LEVEL, &[])).then_some(group)?;
         let previous = members.iter().find_map(|it| of(it.old.as_ref()?));
         let previous = previous.filter(|node| !found.is_empty() && group.admits(*node));
         let is_common = |name: &DataName| members.iter().all(|it| it.new.volumes().contains(name));

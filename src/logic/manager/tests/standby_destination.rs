@@ -151,10 +151,10 @@ fn a_late_removal_does_not_abandon_a_promotion_that_has_failed_since() {
 fn the_formats_of_level_13_are_stable() {
     let observed = Some(Observed { step: 301, has_failed: true });
     let remove = StandbyCommand::Remove { id: 300, observed };
-    assert_eq!(postcard::to_stdvec(&remove).unwrap(), [1, 0xac, 2, 1, 0xad, 2, 1]);
+    assert_eq!(postcard::to_vec(&remove).unwrap(), [1, 0xac, 2, 1, 0xad, 2, 1]);
     let request =
         ForwardedCommand { request: RequestId::new(11), command: Command::Standby(remove) };
     assert_eq!([12, 13].map(|level| wire::encode_command(&request, level).is_ok()), [false, true]);
-    assert_eq!(postcard::to_stdvec(&NodeAction::CheckDestination).unwrap(), [15]);
-    assert_eq!(postcard::to_stdvec(&FailureKind::Destination).unwrap(), [5]);
+    assert_eq!(postcard::to_vec(&NodeAction::CheckDestination).unwrap(), [15]);
+    assert_eq!(postcard::to_vec(&FailureKind::Destination).unwrap(), [5]);
 }

@@ -79,7 +79,7 @@ pub fn stats(totals: Totals, routes: &[RouteStats]) -> Vec<Stats> {
 }
 
 fn encoded_bytes<T: Serialize>(value: &T) -> usize {
-    postcard::to_extend(value, Vec::new()).map_or(PACKET_BYTES_MAX, |bytes| bytes.len())
+    postcard::serialized_size(value).unwrap_or(PACKET_BYTES_MAX)
 }
 
 /// Reassembles the parts of a [`Change`]. Bounded by the table's capacity.

@@ -172,7 +172,7 @@ impl ControlFrame {
     pub fn encode(&self) -> Vec<u8> {
         let (kind, body) = match self {
             Self::Open(Some(open)) => {
-                (OPEN, postcard::to_extend(open, vec![VERSION]).unwrap_or_default())
+                (OPEN, postcard::to_vec(&(VERSION, open)).unwrap_or_default())
             }
             Self::Open(None) => (OPEN, vec![0]),
             Self::OpenOk => (OPEN_OK, Vec::new()),

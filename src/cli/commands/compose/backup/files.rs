@@ -198,7 +198,12 @@ impl Staged {
 
     fn load_options(&self, options: &[String], name: Option<&str>) -> LoadOptions {
         let values = |flag: &'static str| {
-            options.chunks_exact(2).filter(move |it| it[0] == flag).map(|it| it[1].clone())
+            options
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .filter(move |it| it[0] == flag)
+                .map(|it| it[1].clone())
         };
         let staged_path = |path: String| {
             let outside = self.outside.iter().find(|file| file.name == path);
@@ -382,7 +387,7 @@ impl Drop for Staged {
 /// Where the staging directory in `target` mirrors an absolute path.
 fn mirrored(target: &Path, path: &Path) -> PathBuf {
     let path = clean(path);
-    target.join(STAGING).join("root").join(path.strip_prefix("/").unwrap_or(&path))
+    target.join(STAGING).join("root").join(path.trim_prefix("/"))
 }
 
 /// The path from `directory` to `path`.

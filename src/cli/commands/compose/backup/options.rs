@@ -64,7 +64,12 @@ fn load_names(options: &LoadOptions) -> Option<Project> {
 /// Replaces the options with the stored ones, whose paths are relative to `directory`.
 fn apply(options: &mut LoadOptions, stored: &[String], directory: &Path) {
     let values = |flag: &'static str| {
-        stored.chunks_exact(2).filter(move |pair| pair[0] == flag).map(|pair| pair[1].clone())
+        stored
+            .as_chunks::<2>()
+            .0
+            .iter()
+            .filter(move |pair| pair[0] == flag)
+            .map(|pair| pair[1].clone())
     };
     let paths =
         |flag| Vec::from_iter(values(flag).map(|path| directory.join(path).display().to_string()));

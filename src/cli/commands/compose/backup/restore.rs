@@ -255,7 +255,7 @@ fn command(project: &str, is_named: bool, options: &[String], files: &[String]) 
     }
     words.extend(files.iter().flat_map(|file| ["-f", file]));
     let is_kept = |flag: &str| flag != "-p" && (flag != "-f" || files.is_empty());
-    let kept = options.chunks_exact(2).filter(|option| is_kept(&option[0]));
+    let kept = options.as_chunks::<2>().0.iter().filter(|option| is_kept(&option[0]));
     words.extend(kept.flatten().map(String::as_str));
     Vec::from_iter(words.into_iter().map(argument)).join(" ")
 }

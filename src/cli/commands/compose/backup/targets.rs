@@ -182,7 +182,7 @@ impl<'a> Targets<'a> {
                 foreign.push(Foreign { name, owner: owner.clone(), is_exclusive: *is_exclusive });
             }
         }
-        let staged = Some(staged).filter(|_| node.id == self.local.id);
+        let staged = (node.id == self.local.id).then_some(staged);
         NodeView { targets: self, client, staged, directory, foreign }
     }
 }
