@@ -8,17 +8,15 @@
 # run builds only what has changed; there the binaries with their symbols are, too. For the target PROVED,
 # tests/release/processor.rs is built beside them, for tests/release.sh. Builds one target at a time.
 #
-# Compiler of C, linker and musl are zig's. The standard library is made from its source with Debian's toolchain,
-# where there is one: rustup's comes with tables for unwinding that reach all of the program, a megabyte of six.
-# Elsewhere it is rustup's.
+# The C compiler, the linker and musl come from zig. The standard library is compiled from rustup's source, because
+# the prebuilt one adds about a megabyte of unwind tables.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 
-ZIG=0.15.2 ZIGBUILD=0.24.1
+ZIG=0.17.1 ZIGBUILD=0.25.1
 all=(x86_64 aarch64 armv7 armv6)
-debian_source=/usr/lib/rustlib/src/rust
 cache=${SKEP_CROSS:-$top/target/cross}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
@@ -51,44 +49,24 @@ need_zig() {
   touch "$zig/done"
 }
 
-# Sets `recipe`, and the toolchain of this target.
-choose_recipe() {
-  local triple=$1
-  unset RUSTC CARGO RUSTC_BOOTSTRAP
-  # The release profile aborts, so nothing ever reads the tables: a tenth of the file.
-  std=() link=(-C force-unwind-tables=no) notices=() allocator=()
-  need_rust
-  # Debian's package of rustup and the one of the source exclude each other.
-  if [ -x /usr/bin/rustup ] || ! grep -q '^ID=debian' /etc/os-release; then
-    ! command -v rustup >/dev/null || rustup target add "$triple"
-    [ -d "$(rustc --print target-libdir --target "$triple" 2>/dev/null)" ] ||
-      die "there is no standard library for $triple: install it with rustup, or build on Debian"
-    recipe="the standard library of $(rustc --version)"
-    return
-  fi
-  if ! PATH=/usr/bin rust_is_new_enough || [ ! -d "$debian_source/library" ]; then
-    # Together: the source must be that of the compiler's own version.
-    apt_get rustc-web cargo-web rust-web-src
-    PATH=/usr/bin rust_is_new_enough || die "Debian's toolchain is older than Rust $(rust_version_wanted)"
-  fi
-  # RUSTC_BOOTSTRAP: `build-std` is not stable.
-  export RUSTC=/usr/bin/rustc CARGO=/usr/bin/cargo RUSTC_BOOTSTRAP=1
-  # Without unwinding, without what prints a backtrace of a file that has no symbols, and with small sorts.
-  std=(-Z build-std=std,panic_abort -Z build-std-features=optimize_for_size)
-  link+=(-C link-self-contained=no)
-  # Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
-  link+=(-Z inline-mir=yes -Z inline-mir-threshold=15 -Z inline-mir-hint-threshold=20 -Z inline-mir-forwarder-threshold=15)
-  # Debian's rustc uses glibc's malloc. It compiles faster with jemalloc and huge pages.
-  [[ $(/sbin/ldconfig -p) = *libjemalloc.so.2* ]] || apt_get libjemalloc2
-  allocator=(LD_PRELOAD=libjemalloc.so.2 MALLOC_CONF=thp:always)
-  notices=(/usr/share/doc/rust*-src/copyright)
-  recipe="a standard library made from the source of $("$RUSTC" --version)"
+# Sets `rust_source`.
+need_rust_source() {
+  rust_source=$(rustc --print sysroot)/lib/rustlib/src/rust
+  [ -d "$rust_source/library" ] || rustup component add rust-src ||
+    die "the source of Rust's standard library is needed: install Rust from https://rustup.rs"
 }
+
+# Leaves out unwinding and the backtrace printer, which needs symbols, and selects the small sort algorithms.
+std=(-Z "build-std=std,panic_abort" -Z build-std-features=optimize_for_size)
+# The release profile aborts, so nothing ever reads the unwind tables: a tenth of the file.
+link=(-C force-unwind-tables=no -C link-self-contained=no)
+# Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
+link+=(-Z inline-mir=yes -Z inline-mir-threshold=15 -Z inline-mir-hint-threshold=20 -Z inline-mir-forwarder-threshold=15)
 
 # Paths of this machine say nothing to others, and would make the bytes depend on it.
 remapped() {
   local folder
-  echo "$top=skep" "$cache=build" "$debian_source=rust" "$(readlink -m "$debian_source")=rust"
+  echo "$top=skep" "$cache=build" "$rust_source=rust" "$(readlink -m "$rust_source")=rust"
   for folder in "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*; do echo "$folder=crates"; done
 }
 
@@ -97,24 +75,23 @@ build() {
   local c_flags="-g0 -fno-unwind-tables -fno-asynchronous-unwind-tables"
   triple=$(triple "$target")
   name=skep-$version-$target
-  choose_recipe "$triple"
-  say "== $name ($triple), with $recipe"
+  say "== $name ($triple), with $(rustc --version)"
   cargo fetch --quiet --locked --target "$triple"
   for pair in $(remapped); do
     flags+=(--remap-path-prefix "$pair")
     c_flags+=" -ffile-prefix-map=$pair"
   done
-  flags+=(${link[@]+"${link[@]}"} -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
+  flags+=("${link[@]}" -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
   flags+=(-C "linker=$top/cross/linker.sh")
   # Programs for 32 bits end in 2038 but for this: the crate `libc` knows musl as it was before 1.2. The
-  # standard library's own copy of it asks the environment.
-  [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2)
-  export RUST_LIBC_UNSTABLE_MUSL_V1_2_3=1
+  # standard library's own copy of it has the second name for the setting.
+  [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2 --cfg=libc_unstable_musl_v1_2_3)
   local variable=${triple//-/_}
+  # RUSTC_BOOTSTRAP: `build-std` is not stable. MALLOC_CONF: rustc compiles faster with huge pages.
   local zigbuild=(env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
-    "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" ${allocator[@]+"${allocator[@]}"} \
+    "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" RUSTC_BOOTSTRAP=1 MALLOC_CONF=thp:always \
     CARGO_PROFILE_RELEASE_STRIP=none CARGO_TARGET_DIR="$cache/build" \
-    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" ${std[@]+"${std[@]}"})
+    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" "${std[@]}")
   "${zigbuild[@]}" --bin skep
   mkdir -p "$cache/symbols" dist
   cp "$cache/build/$triple/release/skep" "$cache/symbols/$name"
@@ -124,11 +101,11 @@ build() {
     cp "$cache/build/$triple/release/examples/processor" "$cache/symbols/processor-$target"
   fi
   {
-    "${RUSTC:-rustc}" --version --verbose
-    printf '%s\n' "target: $triple" "built with: $recipe" "zig: $ZIG" "cargo-zigbuild: $ZIGBUILD"
+    rustc --version --verbose
+    printf '%s\n' "target: $triple" "zig: $ZIG" "cargo-zigbuild: $ZIGBUILD"
   } >"dist/$name.buildinfo"
   llvm-objcopy --strip-all "$cache/symbols/$name" "$cache/$name"
-  python3 cross/licences.py "$triple" "$zig" ${notices[@]+"${notices[0]}"} >"$cache/$name.licences"
+  python3 cross/licences.py "$triple" "$zig" "$rust_source/library" >"$cache/$name.licences"
   cross/package.sh "$cache/$name" "$cache/$name.licences" "$version" "$target" dist
   say "   $(stat -c %s "dist/$name") bytes"
 }
@@ -142,6 +119,7 @@ need_packages cc:gcc git:git tar:tar gzip:gzip llvm-objcopy:llvm dpkg-deb:dpkg
 [ -n "${SOURCE_DATE_EPOCH:-}" ] || SOURCE_DATE_EPOCH=$(epoch)
 export SOURCE_DATE_EPOCH
 need_rust
+need_rust_source
 need_zig
 for target; do build "$target"; done
 say "dist/: $(ls dist | tr '\n' ' ')"

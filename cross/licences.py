@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
 """Prints the licences of everything that is in a binary of cross/build.sh.
 
-usage: cross/licences.py TRIPLE ZIG_FOLDER [NOTICES]     NOTICES: those of the standard library's parts, where it was
-                                                         made from source
+usage: cross/licences.py TRIPLE ZIG_FOLDER STANDARD_LIBRARY_SOURCE
 
 A text that several parts share is printed once. Ends with an error where a crate has no text and none can be
 made.
@@ -16,6 +15,18 @@ import subprocess
 import sys
 
 NAMES = re.compile(r"(?i)^(licen[sc]e|copying|copyright|notice|unlicense)")
+
+# The parts of the standard library that reach the binary and have their own licence files.
+STANDARD_LIBRARY_PARTS = [
+    "backtrace",
+    "compiler-builtins",
+    "compiler-builtins/libm",
+    "stdarch",
+    "vendor/cfg-if-*",
+    "vendor/hashbrown-*",
+    "vendor/libc-*",
+    "vendor/rustc-demangle-*",
+]
 
 # For crates that were published without a file: what they say they are under.
 MIT = """\
@@ -63,7 +74,7 @@ def texts(package):
     return found
 
 
-def main(triple, zig, notices=None):
+def main(triple, zig, source):
     by_text, lines = {}, []
     for package in crates(triple):
         name = "%s %s" % (package["name"], package["version"])
@@ -76,8 +87,14 @@ def main(triple, zig, notices=None):
     library = "the standard library of Rust, with the crates in it"
     lines.append(library + ": MIT OR Apache-2.0")
     by_text.setdefault("Copyright (c) The Rust Project Contributors\n\n" + MIT, []).append(library)
-    if notices:
-        by_text.setdefault(read(notices), []).append(library)
+    for part in STANDARD_LIBRARY_PARTS:
+        paths = sorted(glob.glob("%s/%s/LICENSE*" % (source, part)))
+        if not paths:
+            sys.exit("error: no licence text of the standard library's " + part)
+        for path in paths:
+            by_text.setdefault(read(path), []).append("%s in the standard library" % os.path.basename(os.path.dirname(path)))
+    unicode = os.path.join(source, "../../../../../share/doc/rust/licenses/Unicode-3.0.txt")
+    by_text.setdefault(read(unicode), []).append("the Unicode tables in the standard library")
     (notices,) = glob.glob(zig + "/lib/python*/site-packages/ziglang-*.dist-info/licenses/ziglang")
     for name, path in ("musl", "lib/libc/musl/COPYRIGHT"), ("LLVM's runtime", "lib/libunwind/LICENSE.TXT"):
         lines.append(name + ": see below")

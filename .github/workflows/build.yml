@@ -9,8 +9,7 @@ jobs:
   # This job runs the build scripts of dependencies, so its token is read-only.
   build:
     runs-on: ubuntu-24.04
-    # On Debian 12, cross/build.sh compiles a smaller standard library. The binary size budget depends on it.
-    container: debian:12
+    container: debian:13
     timeout-minutes: 180
     permissions:
       contents: read

@@ -21,7 +21,12 @@ jobs:
         run: |
           sudo apt-get -qq update
           sudo apt-get -qq install -y rustup
-          sudo rustup toolchain install 1.95.0 --no-self-update --profile minimal -c rustfmt -c clippy
-          sudo rustup default 1.95.0
+          sudo rustup toolchain install 1.100.1 --no-self-update --profile minimal -c rustfmt -c clippy
+          sudo rustup default 1.100.1
+      - uses: actions/setup-node@53b83947a5a98c8d113130e565377fae1a50d02f # v6.3.0
+        with:
+          node-version: 26
+      - name: Make Node.js available to root
+        run: sudo ln -sf "$(command -v node)" "$(command -v npm)" /usr/local/bin
       - run: sudo tests/run.sh --all
       - run: sudo tests/long.sh variants

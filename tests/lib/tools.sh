@@ -116,14 +116,15 @@ need_rust() {
   [ -d "$HOME/.cargo/bin" ] && PATH="$HOME/.cargo/bin:$PATH"
   rust_is_new_enough && return
   need_c_compiler
-  apt_lists
-  if apt_has rustup; then
-    apt_get rustup
-    rustup toolchain install stable --profile minimal
-    rustup default stable
-  else
-    # Debian's toolchain for its browsers is kept new where the release's own is old.
-    apt_get rustc-web cargo-web
+  if ! command -v rustup >/dev/null; then
+    apt_lists
+    ! apt_has rustup || apt_get rustup
+  fi
+  if command -v rustup >/dev/null; then
+    # The variable leaves the user's default toolchain as it is.
+    RUSTUP_TOOLCHAIN=$(rust_version_wanted)
+    export RUSTUP_TOOLCHAIN
+    rustup toolchain install "$RUSTUP_TOOLCHAIN" --no-self-update --profile minimal >&2
   fi
   rust_is_new_enough || die "a Rust toolchain of $(rust_version_wanted) or newer is needed (https://rustup.rs)"
 }
@@ -134,10 +135,8 @@ need_rust_linters() {
     return
   elif command -v rustup >/dev/null; then
     rustup component add clippy rustfmt
-  elif dpkg --status rustc-web &>/dev/null; then
-    apt_get rustfmt-web rust-web-clippy
   else
-    apt_get rustfmt rust-clippy
+    die "Clippy and rustfmt are needed: install them for $(rustc --version)"
   fi
 }
 
@@ -221,12 +220,12 @@ need_gate_tools() {
 need_node_modules() {
   local folder=$top/target/tools/npm manifests=$top/tests/long/dashboard
   export NODE_MODULES=$folder/node_modules
-  need_packages node:nodejs npm:npm
+  command -v npm >/dev/null || die "Node.js 26 or newer is needed, with npm (https://nodejs.org)"
   cmp -s "$manifests/package-lock.json" "$folder/installed.json" && return
   say "installing the npm packages of tests/long/dashboard"
   mkdir -p "$folder"
   cp "$manifests/package.json" "$manifests/package-lock.json" "$folder"
-  (cd "$folder" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error >&2) || die "npm ci failed"
+  (cd "$folder" && npm ci --engine-strict --ignore-scripts --no-audit --no-fund --loglevel=error >&2) || die "npm ci failed"
   cp "$manifests/package-lock.json" "$folder/installed.json"
 }
 
