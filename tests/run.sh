@@ -38,7 +38,7 @@ gate_cargo() {
 # Prints the test executables of the targets that the cargo arguments select.
 test_binaries() {
   gate_cargo test --no-run --message-format=json-render-diagnostics "$@" |
-    sed -n 's|.*"executable":"\([^"]*/deps/[^"/]*\)".*|\1|p'
+    sed -n 's|.*"profile":{[^}]*"test":true}.*"executable":"\([^"]*\)".*|\1|p' | grep .
 }
 
 # Runs a test executable with the variables that cargo would set.
@@ -65,7 +65,7 @@ stage_layout() {
 # usage: run_unit_tests EXECUTABLE_PATTERN [ARGUMENT…]
 run_unit_tests() {
   local binary binaries
-  binaries=$(test_binaries "${unit_targets[@]}" | grep -P "/deps/$1")
+  binaries=$(test_binaries "${unit_targets[@]}" | grep -P "/${1}[^/]*$")
   while read -r -u 3 binary; do run_tests tests/lib/isolate.sh "$binary" "${@:2}"; done 3<<<"$binaries"
 }
 
