@@ -35,6 +35,7 @@ pub mod listeners;
 mod mtu;
 mod names;
 mod netns;
+mod network_manager;
 mod nft;
 pub mod path_mtu;
 mod ports;
@@ -212,6 +213,7 @@ impl Net {
                 source,
             })?;
         }
+        network_manager::exempt_task_links(&names);
         let mut socket = Socket::open().map_err(NetError::Host)?;
         let mtu = mtu::uplink_mtu(&mut socket).map_err(NetError::Host)?.unwrap_or(MTU_MAX).into();
         let net =

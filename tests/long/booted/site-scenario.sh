@@ -221,6 +221,8 @@ form_site() {
     await "$board has an overlay as its root, and ext4 for its data" $'overlay\next4' \
       as "root@$board" 'findmnt --noheadings --output FSTYPE / && findmnt --noheadings --output FSTYPE /data'
   done
+  await "NetworkManager's configuration exempts the tasks' interfaces" 1 \
+    as root@pi1 'NetworkManager --print-config | grep -c "^match-device=interface-name:sk"'
   expect "each board has its own machine ID" 3 count_machine_ids
   await "the boards are managers, and named after their serial numbers" "$(host_names)" ready_managers pi1
   await "the site runs revision 1" 1 revision_of pi1
