@@ -229,6 +229,7 @@ mod tests {
                     created: vec!["secret s".to_owned()],
                 }),
                 lacks_files: true,
+                refused: Some(10),
             },
         };
         let record = ProjectRecord { history, ..ProjectRecord::default() };

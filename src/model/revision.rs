@@ -60,6 +60,9 @@ pub struct Revisions {
     pub attempt: Option<Attempt>,
     /// The files and the standbys of the current revision are not stored yet. That needs its folder.
     pub lacks_files: bool,
+    /// The number of a whole folder that the command has refused before any change, such as for an
+    /// unknown image. It is newer than the current and the failed ones, and each run tries it again.
+    pub refused: Option<u64>,
 }
 
 /// Replaces `old` by `new`, and fails if the record has anything else.
@@ -72,13 +75,20 @@ pub struct RevisionsSwap {
 
 crate::json_keys!(@reflect Revision { number, checksum });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
-crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files });
+crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
 
 impl Revisions {
     pub fn set_current(&mut self, revision: Revision) {
         self.current = Some(revision);
         self.failed.retain(|failed| failed.number > revision.number);
+        self.refused.take_if(|number| *number <= revision.number);
+    }
+
+    pub fn add_refused(&mut self, number: u64) {
+        if self.failed.last().is_none_or(|failed| failed.number < number) {
+            self.refused = self.refused.max(Some(number));
+        }
     }
 
     pub fn add_failed(&mut self, revision: Revision) {
@@ -86,6 +96,7 @@ impl Revisions {
             self.failed.insert(index, revision);
         }
         self.failed.drain(..self.failed.len().saturating_sub(FAILED_MAX));
+        self.refused.take_if(|number| *number <= revision.number);
     }
 
     /// The revision of which some services may have the definitions, beside the current one's.
@@ -99,12 +110,13 @@ impl Revisions {
     #[must_use]
     pub fn summary(&self) -> String {
         let current = self.current.map(|it| it.number.to_string());
-        let (next, state) = match (self.unfinished(), self.failed.last()) {
-            (Some(next), _) => (next, "unfinished"),
-            (None, Some(next)) => (*next, "failed"),
-            (None, None) => return current.unwrap_or_default(),
+        let (next, state) = match (self.unfinished(), self.refused, self.failed.last()) {
+            (Some(next), ..) => (next.number, "unfinished"),
+            (None, Some(number), _) => (number, "refused"),
+            (None, None, Some(next)) => (next.number, "failed"),
+            (None, None, None) => return current.unwrap_or_default(),
         };
-        format!("{} ({} {state})", current.as_deref().unwrap_or("none"), next.number)
+        format!("{} ({next} {state})", current.as_deref().unwrap_or("none"))
     }
 }
 
@@ -130,5 +142,22 @@ mod tests {
         assert_eq!(revisions.failed, [revision(20)]);
         revisions.attempt = Some(Attempt { revision: revision(21), ..Attempt::default() });
         assert_eq!(revisions.summary(), "19 (21 unfinished)");
+    }
+
+    #[test]
+    fn a_refusal_shows_until_that_revision_or_a_newer_one_has_run() {
+        let revision = |number| Revision { number, checksum: 0 };
+        let mut revisions = Revisions::default();
+        revisions.add_refused(3);
+        revisions.add_refused(2);
+        revisions.set_current(revision(2));
+        assert_eq!(revisions.summary(), "2 (3 refused)");
+        revisions.add_failed(revision(3));
+        revisions.add_refused(3);
+        assert_eq!(revisions.summary(), "2 (3 failed)");
+        revisions.add_refused(4);
+        assert_eq!(revisions.summary(), "2 (4 refused)");
+        revisions.set_current(revision(4));
+        assert_eq!(revisions.summary(), "4");
     }
 }

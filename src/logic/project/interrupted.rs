@@ -24,6 +24,9 @@ impl<'a> Project<'a> {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
+            _ if let Some(number) = revisions.refused => {
+                (format!("revision {number} was refused before any change"), "")
+            }
             (_, Some(failed), _) => (format!("revision {} has failed", failed.number), " --retry"),
             (.., Some(current)) if revisions.lacks_files && revisions.attempt.is_none() => {
                 (format!("revision {} lacks its stored files or its standbys", current.number), "")

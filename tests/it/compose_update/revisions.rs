@@ -147,19 +147,39 @@ fn a_failed_revision_is_undone_as_a_whole_and_not_tried_again() {
 }
 
 #[test]
-fn a_damaged_folder_changes_nothing() {
+fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     let node = Node::swarm();
+    let check = || node.skep(&["check", "--cluster", "--strict"]).out;
+    let absent = "\n  web: {<<: *app, image: absent, pull_policy: never}";
+    Folder::new(&node, 1, absent).apply(&node, &[QUICK], 1, "no node has the image");
+    assert!(check().contains("project shop: revision 1 was refused"), "{}", check());
+
     Folder::new(&node, 1, WEB).with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
     let task = task_id(&node, "shop_web");
     for (services, text) in [
         ("\n  web: {<<: *app, volumes: ['./data:/data']}", "use a volume for data"),
         ("\n  web: {<<: *app, deploy: {mode: global}}", "mode"),
-        ("\n  web: {<<: *app, image: absent, pull_policy: never}", "no node has the image"),
+        (absent, "no node has the image"),
     ] {
         Folder::new(&node, 2, services).apply(&node, &[QUICK], 1, text);
     }
+    let moved = Folder::new(&node, 2, WEB);
+    let subnet = "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
+    let path = moved.0.join("compose.yaml");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("networks: {extra: }", subnet))
+        .unwrap();
+    moved.apply(&node, &[QUICK], 1, "a new name");
+    assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1 (2 refused)".to_owned(), task));
+    assert!(check().contains("project shop: revision 2 was refused"), "{}", check());
+    Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "runs revision 2");
+    assert!(!check().contains("was refused"), "{}", check());
+}
 
-    // The refusals above have not used up the number.
+#[test]
+fn a_damaged_folder_changes_nothing() {
+    let node = Node::swarm();
+    Folder::new(&node, 1, WEB).with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
+    let task = task_id(&node, "shop_web");
     let next = Folder::new(&node, 2, WEB).with_image(&node, 2);
     let with_content = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>, text: &str| {
         let (path, whole) = (next.0.join(name), fs::read(next.0.join(name)).unwrap());
@@ -178,8 +198,6 @@ fn a_damaged_folder_changes_nothing() {
     with_content("compose.yaml", &replace("revision: 2", "revision: 1"), "with other files");
     with_content("compose.yaml", &replace("name: shop", ""), "has no project name");
     with_content("compose.yaml", &replace("file: config", "file: absent"), "absent");
-    let subnet = "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
-    with_content("compose.yaml", &replace("networks: {extra: }", subnet), "a new name");
     let sums = "sha256sum compose.yaml config secret images/* >SHA256SUMS";
     run_checked(Command::new("sh").args(["-c", sums]).current_dir(&next.0));
     with_content("config", &|_| b"c1 ".to_vec(), "config has another checksum");

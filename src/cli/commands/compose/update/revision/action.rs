@@ -74,7 +74,7 @@ impl Situation<'_> {
     }
 
     fn for_folder(self) -> Action {
-        let Revisions { current, failed, attempt, lacks_files } = self.revisions;
+        let Revisions { current, failed, attempt, lacks_files, .. } = self.revisions;
         let Some(wanted) = self.wanted else { return Action::End(Verdict::NoFolder) };
         let begun = attempt.as_ref().map(|it| it.revision);
         let newest = begun.max(*current).map_or(0, |it| it.number);
@@ -120,7 +120,7 @@ mod tests {
             ..<_>::default()
         });
         let (current, failed) = (Some(revision(5)), vec![revision(6)]);
-        Revisions { current, failed, attempt, lacks_files: false }
+        Revisions { current, failed, attempt, ..Revisions::default() }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use skep_base::collections::BTreeSet;
 use skep_model::engine::service::Service;
-use skep_model::revision::{AttemptPhase, Revisions};
+use skep_model::revision::{AttemptPhase, Revision, Revisions};
 use skep_model::update_labels::UpdateLabels;
 
 use super::action::Action;
@@ -95,16 +95,23 @@ impl Steps<'_> {
         }
     }
 
-    /// Ends an attempt that has changed no service, as if it had never begun.
+    /// Ends an attempt that has changed no service. `refused` is the revision, unless its folder is
+    /// damaged.
     fn withdraw(
         &self,
         error: CliError,
+        refused: Option<Revision>,
         seen: &Revisions,
         before: &Snapshot,
         ctx: &Context,
     ) -> CliError {
         restore_tags(&ctx.client, &before.services);
-        report(self.claim.edit(&|revisions| revisions.attempt.clone_from(&seen.attempt)));
+        report(self.claim.edit(&|revisions| {
+            revisions.attempt.clone_from(&seen.attempt);
+            if let Some(refused) = refused.filter(|_| !monitor::is_interrupted()) {
+                revisions.add_refused(refused.number);
+            }
+        }));
         error
     }
 
@@ -116,9 +123,10 @@ impl Steps<'_> {
         ctx: &mut Context,
     ) -> Result<Outcome, CliError> {
         let options = DeployOptions { files: Some(folder.files.clone()), ..self.options() };
-        let stack = folder
+        let tags = folder
             .load_images(ctx)
-            .and_then(|tags| folder.stack_for(&tags, &before.services, &ctx.client));
+            .map_err(|error| self.withdraw(error, None, seen, before, ctx))?;
+        let stack = folder.stack_for(&tags, &before.services, &ctx.client);
         let mut has_written = false;
         let deployed = stack.and_then(|stack| {
             deploy_observed(ctx, stack, &options, &mut |_| {
@@ -127,7 +135,9 @@ impl Steps<'_> {
             })
         });
         match deployed {
-            Err(error) if !has_written => return Err(self.withdraw(error, seen, before, ctx)),
+            Err(error) if !has_written => {
+                return Err(self.withdraw(error, Some(folder.revision), seen, before, ctx));
+            }
             result => result?,
         }
         paused::check_none(&ctx.client, self.project, &select::full_names(&folder.stack, &[]))?;
@@ -141,11 +151,11 @@ impl Steps<'_> {
     fn plan(
         &self,
         folder: &Folder,
+        tags: &BTreeSet<String>,
         before: &Snapshot,
         ctx: &mut Context,
     ) -> Result<(Plan, Vec<Change>), CliError> {
-        let tags = folder.load_images(ctx)?;
-        let mut stack = folder.stack_for(&tags, &before.services, &ctx.client)?;
+        let mut stack = folder.stack_for(tags, &before.services, &ctx.client)?;
         let mut plan = Plan::new(ctx, &mut stack, &self.options())?;
         let changes = changes::of_plan(&mut plan, before, &ctx.client)?;
         plan.notes.iter().try_for_each(|note| ctx.print_note(note))?;
@@ -167,13 +177,16 @@ impl Steps<'_> {
         ctx: &mut Context,
     ) -> Result<Outcome, CliError> {
         ctx.print_line(&format!("Applying revision {}", folder.revision.number))?;
-        let prepared = self.plan(folder, before, ctx).and_then(|(plan, changes)| {
+        let tags = folder
+            .load_images(ctx)
+            .map_err(|error| self.withdraw(error, None, seen, before, ctx))?;
+        let prepared = self.plan(folder, &tags, before, ctx).and_then(|(plan, changes)| {
             let mut updater =
                 Updater::new(self.args, self.project, before, changes, ctx.for_progress())?;
             Ok((plan, updater.prepare()?, updater))
         });
-        let (mut plan, mut monitor, mut updater) =
-            prepared.map_err(|error| self.withdraw(error, seen, before, ctx))?;
+        let (mut plan, mut monitor, mut updater) = prepared
+            .map_err(|error| self.withdraw(error, Some(folder.revision), seen, before, ctx))?;
         let fence = || self.claim.check().map(drop);
         updater.fence = &fence;
         let result = self.create_objects(&mut plan, &mut updater.changes, ctx);
