@@ -215,8 +215,12 @@ pub(crate) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {
 /// Whether a node has built or loaded an image under this image's tag. A pulled image that a restore
 /// has loaded has no tag, and still follows its registry.
 pub(crate) fn has_loaded_tag<'a>(mut nodes: impl Iterator<Item = &'a Client>, image: &str) -> bool {
-    let is_loaded = |it: ImageInspect| it.repo_digests.is_empty() || it.metadata.is_copy_of_loaded;
-    nodes.any(|node| inspect(node, strip_digest(image)).is_some_and(is_loaded))
+    nodes.any(|node| inspect(node, strip_digest(image)).as_ref().is_some_and(is_loaded))
+}
+
+/// Whether the image was built or loaded, on this node or on the one that it was copied from.
+pub(crate) fn is_loaded(image: &ImageInspect) -> bool {
+    image.repo_digests.is_empty() || image.metadata.is_copy_of_loaded
 }
 
 /// Moves this node's tag to `pinned`, if it has pulled another image under the tag. Creation times

@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_history_has_golden_bytes() {
-        let revision = |number| Revision { number, checksum: 300 };
+        let revision = |number| Revision { number, checksum: 300, archives: Some(4) };
         let history = History {
             stopped_by_backup: [(ServiceId::new(5), 3)].into(),
             is_restored: true,

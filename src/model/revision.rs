@@ -23,8 +23,18 @@ const FAILED_MAX: usize = 16;
 #[serde(rename_all = "PascalCase")]
 pub struct Revision {
     pub number: u64,
-    /// Of the folder's files, and of the names and sizes of its archives.
+    /// Of the folder's files, without its archives.
     pub checksum: u32,
+    /// Of the names and sizes of its archives. `None` if it has none.
+    pub archives: Option<u32>,
+}
+
+impl Revision {
+    /// Whether this folder adds nothing to `known`. A copy may lack the archives, as one in Git does.
+    #[must_use]
+    pub fn is_copy_of(self, known: Self) -> bool {
+        Self { archives: self.archives.or(known.archives), ..self } == known
+    }
 }
 
 crate::named_enum! {
@@ -73,7 +83,7 @@ pub struct RevisionsSwap {
     pub new: Revisions,
 }
 
-crate::json_keys!(@reflect Revision { number, checksum });
+crate::json_keys!(@reflect Revision { number, checksum, archives });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
 crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
@@ -83,6 +93,11 @@ impl Revisions {
         self.current = Some(revision);
         self.failed.retain(|failed| failed.number > revision.number);
         self.refused.take_if(|number| *number <= revision.number);
+    }
+
+    #[must_use]
+    pub fn has_failed(&self, revision: Revision) -> bool {
+        self.failed.iter().any(|failed| revision.is_copy_of(*failed))
     }
 
     pub fn add_refused(&mut self, number: u64) {
@@ -132,7 +147,7 @@ mod tests {
 
     #[test]
     fn failed_revisions_are_bounded_and_end_with_a_newer_one() {
-        let revision = |number| Revision { number, checksum: 0 };
+        let revision = |number| Revision { number, ..Revision::default() };
         let mut revisions = Revisions::default();
         assert_eq!(revisions.summary(), "");
         (1..=20).chain([20, 7]).for_each(|number| revisions.add_failed(revision(number)));
@@ -146,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_refusal_shows_until_that_revision_or_a_newer_one_has_run() {
-        let revision = |number| Revision { number, checksum: 0 };
+        let revision = |number| Revision { number, ..Revision::default() };
         let mut revisions = Revisions::default();
         revisions.add_refused(3);
         revisions.add_refused(2);

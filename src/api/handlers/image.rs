@@ -94,9 +94,11 @@ pub(super) fn tag(
     Ok(Reply::empty(201))
 }
 
-/// `POST /skep/pinned-tag?image=NAME:TAG@DIGEST`: makes this node's tag agree with a service.
+/// `POST /skep/pinned-tag?image=NAME:TAG@DIGEST`: makes this node's tag agree with a service. With
+/// `loaded=1`, that includes the tag of a loaded image.
 pub(super) fn follow_pin(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    engine.images().follow_pin(&reference(request.query.text("image"))?)?;
+    let pinned = reference(request.query.text("image"))?;
+    engine.images().follow_pin(&pinned, request.query.flag("loaded"))?;
     Ok(Reply::empty(204))
 }
 

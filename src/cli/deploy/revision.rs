@@ -16,7 +16,7 @@ use skep_model::update_labels::UpdateLabels;
 use super::cluster;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, services};
-use crate::error::{CliError, plain};
+use crate::error::{CliError, ignore_not_found, plain};
 
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 
@@ -50,14 +50,15 @@ pub(crate) fn is_archive(path: &Path) -> bool {
 /// `None` if the file has no revision. `files` are those from which `stack` was loaded.
 pub(crate) fn of_folder(stack: &Stack, files: &ProjectFiles) -> Result<Option<Revision>, CliError> {
     let Some(number) = stack.revision else { return Ok(None) };
-    let mut checksum = files.checksum();
+    let mut archives: Option<u32> = None;
     for (path, size) in image_files(Path::new(&files.directory))? {
         if is_archive(&path) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            checksum = checksum.wrapping_add(crc32fast::hash(format!("{name}\0{size}").as_bytes()));
+            let hash = crc32fast::hash(format!("{name}\0{size}").as_bytes());
+            archives = Some(archives.unwrap_or_default().wrapping_add(hash));
         }
     }
-    Ok(Some(Revision { number, checksum }))
+    Ok(Some(Revision { number, checksum: files.checksum(), archives }))
 }
 
 /// Refuses an `up` that would downgrade the project, repeat a failure or disturb a rollback.
@@ -79,7 +80,7 @@ pub(crate) fn check_deploy(
             wanted.number
         ))
         .mention("get its files with", format!("skep compose checkout --force -o . {name}")),
-        (None, Some(wanted)) if revisions.failed.contains(&wanted) => {
+        (None, Some(wanted)) if revisions.has_failed(wanted) => {
             Problem::new(format!("revision {} has failed", wanted.number))
                 .mention("try it again with", "skep compose update --from . --retry")
         }
@@ -104,10 +105,16 @@ pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Ends the report of a refused revision, because the user has taken the project down.
+pub(crate) fn forget_refusal(client: &Client, project: &str) -> Result<(), CliError> {
+    // An older manager lacks the route.
+    ignore_not_found(edit(client, project, &|revisions| revisions.refused = None))
+}
+
 /// Records that `up` deploys this revision.
 pub(super) fn record_deploy(client: &Client, project: &str, new: Revision) -> Result<(), CliError> {
     edit(client, project, &|revisions| {
-        revisions.set_current(new);
+        revisions.set_current(revisions.current.filter(|it| new.is_copy_of(*it)).unwrap_or(new));
         revisions.attempt.take_if(|it| it.phase == AttemptPhase::First);
         revisions.lacks_files = false;
     })

@@ -94,8 +94,8 @@ impl<'a> Images<'a> {
         Ok(self.store.set_tag_time(reference, jiff::Timestamp::now().as_second())?)
     }
 
-    pub fn follow_pin(self, pinned: &Reference) -> Result<()> {
-        self.store.follow_pin(pinned)?;
+    pub fn follow_pin(self, pinned: &Reference, includes_loaded: bool) -> Result<()> {
+        self.store.follow_pin(pinned, includes_loaded)?;
         self.store.collect_superseded();
         Ok(())
     }

@@ -26,16 +26,18 @@ impl ImageStore {
     }
 
     /// Moves the tag of the pinned `reference` to its image, also backwards. A node that lacks the
-    /// image drops the tag. The tag of a loaded image stays.
-    pub fn follow_pin(&self, reference: &Reference) -> Result<()> {
+    /// image drops the tag. The tag of another loaded image is dropped only with `includes_loaded`.
+    pub fn follow_pin(&self, reference: &Reference, includes_loaded: bool) -> Result<()> {
         let (Some(_), Some(root)) = (reference.tag(), reference.digest()) else { return Ok(()) };
         let tag = reference.clone().without_digest().canonical();
         let mut state = self.inner.state.lock();
-        if state.names.get(&tag).is_some_and(|old| !state.is_from_registry(*old)) {
+        let id = state.find_root(&root, &self.inner.platform);
+        let is_kept =
+            |old: &Digest| !state.is_from_registry(*old) && (!includes_loaded || Some(*old) == id);
+        if state.names.get(&tag).is_some_and(is_kept) {
             return Ok(());
         }
-        let id =
-            state.find_root(&root, &self.inner.platform).filter(|it| state.is_from_registry(*it));
+        let id = id.filter(|it| state.is_from_registry(*it));
         self.inner.set_pulled_tag(&mut state, tag, id.map(|id| (root, id)))
     }
 }

@@ -16,10 +16,16 @@ impl<'a> Project<'a> {
     }
 
     /// Says that the project does not run the newest revision that it has been given. The services
-    /// report a later revision that is unfinished.
+    /// report an unfinished revision that follows no failure.
     pub(super) fn revision_problem(&self) -> Option<Problem> {
         let revisions = &self.record.history.revisions;
         let first = revisions.attempt.as_ref().filter(|it| it.phase == AttemptPhase::First);
+        let compose = self.command();
+        if let Some(unfinished) = revisions.unfinished().filter(|_| first.is_none()) {
+            let problem = Problem::new(format!("revision {} is unfinished", unfinished.number));
+            let problem = problem.run("wait for it, or run", format!("{compose} update"));
+            return (!revisions.failed.is_empty()).then_some(problem);
+        }
         let (cause, flag) = match (first, revisions.failed.last(), revisions.current) {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
@@ -70,6 +76,11 @@ pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<P
                 )
                 .advise(" in its folder"),
         );
+    }
+    if let Some(number) = record.history.revisions.refused {
+        let problem = Problem::new(format!("revision {number} was refused before any change"));
+        let problem = problem.mention("fix the cause and run", "skep compose update --from DIR");
+        return Some(problem.mention(", or give it up with", format!("{command} down")));
     }
     let mut removed = record.removed.iter();
     let service = removed.find(|service| UpdateLabels::read(&service.labels).is_unfinished())?;

@@ -320,12 +320,7 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     for (name, record) in
         catalog.projects().iter().filter(|(name, _)| !deployed.contains(name.as_str()))
     {
-        // The first revision can be refused before the project has a service.
-        let is_new = record.history.revisions.current.is_none();
-        let first_revision =
-            || Project::new(catalog, name, &[]).revision_problem().filter(|_| is_new);
-        if let Some(problem) = interrupted::problem_while_down(name, record).or_else(first_revision)
-        {
+        if let Some(problem) = interrupted::problem_while_down(name, record) {
             let mut notice = ProjectNotice { name: name.clone(), ..<_>::default() };
             notice.problem = notice.details.record(problem);
             notices.push(notice);

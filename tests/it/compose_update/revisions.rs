@@ -153,6 +153,8 @@ fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     let absent = "\n  web: {<<: *app, image: absent, pull_policy: never}";
     Folder::new(&node, 1, absent).apply(&node, &[QUICK], 1, "no node has the image");
     assert!(check().contains("project shop: revision 1 was refused"), "{}", check());
+    node.ok(&["compose", "-p", "shop", "down"]);
+    assert!(!check().contains("was refused"), "{}", check());
 
     Folder::new(&node, 1, WEB).with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
     let task = task_id(&node, "shop_web");
@@ -267,6 +269,43 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
     with_migration(node, 5, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
     with_migration(node, 6, "").apply(node, &[QUICK], 0, "runs revision 6");
     assert_runs(node, 6);
+}
+
+/// The standby has no round of its own for an hour.
+#[test]
+fn a_failover_after_a_revision_or_its_rollback_has_the_matching_data() {
+    for (rest, code, number) in [("", 0, 2), ("echo lost >/data/rows; exit 1", 1, 1)] {
+        let cluster = Cluster::swarm(&["worker"]);
+        let node = &cluster.nodes[0];
+        start_with_standby(&cluster);
+        let text = format!("runs revision {number}");
+        with_migration(node, 2, rest).apply(node, &[QUICK, RESTORING], code, &text);
+        let copy = cluster.nodes.iter().map(|it| it.data_root().join("volumes/_standby"));
+        let script = "cat $(find \"$@\" -name schema -o -name rows 2>/dev/null | sort)";
+        let files = run_checked(Command::new("sh").args(["-c", script, "sh"]).args(copy));
+        let files = String::from_utf8_lossy_owned(files.stdout);
+        assert_eq!(Vec::from_iter(files.split_whitespace()), ["row", &number.to_string()]);
+    }
+}
+
+#[test]
+fn a_rollback_waits_neither_for_the_failed_service_nor_for_a_failed_job() {
+    let cluster = Cluster::swarm(&["worker"]);
+    let node = &cluster.nodes[0];
+    start_with_standby(&cluster);
+    let once = "test ! -e /data/done && touch /data/done";
+    with_migration(node, 2, once).apply(node, &[QUICK, RESTORING], 0, "runs revision 2");
+    with_migration(node, 3, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
+    let crashing = with_migration(node, 4, "exit 1");
+    let path = crashing.0.join("compose.yaml");
+    let side = "side4: *app\n  side2: {<<: *app, command: 'false'}";
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("side4: *app", side)).unwrap();
+    crashing.apply(node, &[PATIENT], 1, "is unfinished");
+
+    let line = "compose -p shop update --rollback --restore-data --monitor 1 --wait-timeout 60";
+    let output = node.skep(&Vec::from_iter(line.split(' '))).err;
+    assert!(output.contains("the previous revision fails too: service shop_job"), "{output}");
+    assert!(!output.contains("--wait-timeout"), "{output}");
 }
 
 /// Forwards a command's requests to the daemon, until the write with a given number. From then on the
@@ -407,6 +446,25 @@ fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
     cluster.set_link(2, "up");
     assert_eq!(stale.wait_with_output().unwrap().status.code(), Some(1));
     assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c5 s5 v2".to_owned(), "5".to_owned()));
+}
+
+#[test]
+fn plain_commands_on_another_manager_keep_the_image_of_a_revision() {
+    let cluster = Cluster::swarm(&["manager"]);
+    let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
+    let services = format!("{WEB}\n  all: {{<<: *app, deploy: {{mode: global}}}}");
+    let folder = |number| Folder::new(first, number, &services).with_image(first, number);
+    folder(1).apply(second, &[QUICK], 0, "runs revision 1");
+    let newest = folder(2);
+    newest.apply(first, &[QUICK], 0, "runs revision 2");
+
+    let update = second.skep(&["compose", "-p", "shop", "update"]).err;
+    assert!(update.contains("shop_web: its image was built or loaded"), "{update}");
+    first.ok(&["compose", "-p", "shop", "down"]);
+    newest.apply(second, &[QUICK], 1, "project shop is down");
+    let file = newest.0.join("compose.yaml");
+    second.ok(&["compose", "-f", file.to_str().unwrap(), "up", "-d", "--wait"]);
+    assert_eq!(web(first), "c2 s2 v2");
 }
 
 #[test]

@@ -168,9 +168,10 @@ run_once() {
 # A folder that is newer than the last good revision is damaged or bad.
 expected_exit_status() { echo $((folder_revisions[$1] > applied[revision])); }
 
+# usage: verify_exit_statuses NODE…
 verify_exit_statuses() {
   local n
-  for n in "${nodes[@]}"; do
+  for n; do
     assert_equal "the exit status on pi$n, whose folder has revision ${folder_revisions[n]}" \
       "$(<"$swarm_dir/$n/exit-statuses")" "$(expected_exit_status "$n")"
   done
@@ -179,7 +180,7 @@ verify_exit_statuses() {
 verify_run_changes_nothing() {
   print_state >"$swarm_dir/state"
   run_once
-  verify_exit_statuses
+  verify_exit_statuses "${nodes[@]}"
   print_state | diff "$swarm_dir/state" - >&2 || die "a run that has nothing to apply changed the project"
 }
 
@@ -267,13 +268,14 @@ wait_until_ready_for_revision() {
     wait_for "three Ready managers, a Current standby and the cluster check" is_ready_for_revision
 }
 
-# Without a power cut, one run of the command must suffice.
+# Without a power cut, one run of the command must suffice. The other boards may look at the project
+# before or after it.   usage: attempt_undisturbed RECIPIENT…
 attempt_undisturbed() {
   local start_ms
   start_ms=$(now_ms)
   run_once
   attempt_ms[${next[fault]}]=$(($(now_ms) - start_ms))
-  verify_exit_statuses
+  verify_exit_statuses "$@"
 }
 
 # Lets the timers run until the revision is applied or has failed, and waits for the containers that the
@@ -336,7 +338,7 @@ run_round() {
     attempt_with_power_cut "${recipients[@]}"
     settle "$listing"
   else
-    attempt_undisturbed
+    attempt_undisturbed "${recipients[@]}"
   fi
   lost_from_ms=$start_ms lost_to_ms=$(now_ms)
   # Nothing was rolled back, so the period is empty.

@@ -17,6 +17,7 @@ use crate::deploy::apply::{project_files, stop, volumes};
 use crate::deploy::cluster;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::removal::list_removals;
+use crate::deploy::revision;
 use crate::deploy::spec::{image_of, key_of, stack_of};
 use crate::deploy::wait::wait_until_stopped;
 use crate::error::{CliError, ignore_not_found, plain};
@@ -57,6 +58,9 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
     wait_until_stopped(ctx, &project.name, |id| project.services.iter().all(|it| it.id != id))?;
     let objects = list_removals(&ctx.client, &project.name)?;
     objects.iter().filter(|it| it.kind != "service").try_for_each(|it| it.apply_if_unused(ctx))?;
+    if removed.len() == project.services.len() {
+        revision::forget_refusal(&ctx.client, &project.name)?;
+    }
     if args.volumes {
         volumes::remove(ctx, project, &removed)?;
     }

@@ -148,9 +148,12 @@ impl Change {
 
     fn set_definition(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
         let (state, restarts) = (spec.update_labels(), spec.task_template.force_update);
+        // A failover may have lost the result of an earlier attempt's migration.
+        let repeats_migration = self.has_migrated && self.stage == Stage::Started;
         // A restart would run a scheduled job outside its schedule.
         let must_restart = target.schedule.is_empty()
             && (target.task_template.force_update > restarts
+                || repeats_migration
                 || label::DEPENDENCIES_CHECKSUM.differs(&spec.labels, &target.labels));
         spec.clone_from(target);
         spec.task_template.force_update = restarts.wrapping_add(must_restart.into());

@@ -13,15 +13,16 @@ use skep_model::restore_point::Reason;
 use skep_model::update_labels::RestorePoints;
 
 use super::change::edit_labels;
-use super::monitor::pause;
+use super::monitor::{is_interrupted, pause};
 use crate::args::standby::Restore;
+use crate::client::project::ProjectClient;
 use crate::client::{Client, encode};
 use crate::commands::standby;
 use crate::context::Context;
 use crate::deploy::plan;
 use crate::deploy::plan::services::ServicePlan;
 use crate::deploy::wait::snapshot::Snapshot;
-use crate::error::{CliError, plain};
+use crate::error::{CliError, plain, report};
 use crate::output::age::now_micros;
 
 /// Longer than the leader tries to create a restore point.
@@ -71,7 +72,10 @@ pub(super) fn standbys(
             }
             None if covering.count() > 0 => problem.run("see", "skep volume standby ls"),
             None if excluded.any(|outer| outer.contains(name)) => continue,
-            None => problem.run("run", format!("skep volume standby add {}", name.argument())),
+            None => problem.run(
+                "leave out that option, or run",
+                format!("skep volume standby add {}", name.argument()),
+            ),
         };
         missing.push(problem);
     }
@@ -122,6 +126,31 @@ pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<Strin
         .iter()
         .rfind(|point| Some(point.number) > last && point.reason == Reason::Update.as_str());
     Ok(point.ok_or_else(failure)?.time.clone())
+}
+
+/// Fails while some of the project's data is out of reach.
+pub(super) fn check_reachable(client: &Client, project: &str) -> Result<(), CliError> {
+    let groups = ProjectClient::new(client, project, &[]).state()?.groups;
+    let group = groups.iter().find(|group| !group.problem.is_empty());
+    group.map_or(Ok(()), |group| Err(plain(group.details.of(&group.problem))))
+}
+
+/// Runs a round of each matching standby, so that a failover does not bring back data that the services
+/// cannot read. Fails if the data's node is lost. A lost standby is no reason to stop the services.
+pub(super) fn update_standbys(
+    project: &str,
+    matches: &dyn Fn(&Standby) -> bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let mut standbys = crate::client::standbys::fetch(&ctx.client)?;
+    standbys.retain(matches);
+    for standby in standbys.iter().filter(|it| it.can_copy && it.has_current_data()) {
+        match create_point(standby, ctx) {
+            Err(error) if is_interrupted() => return Err(error),
+            result => report(result.map(drop)),
+        }
+    }
+    if standbys.is_empty() { Ok(()) } else { check_reachable(&ctx.client, project) }
 }
 
 fn wait_for_round(

@@ -16,7 +16,7 @@ use crate::deploy::spec::{container, image_of};
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain};
 use crate::images::{
-    Lookup, RegistryWait, copy_pin, has_loaded_tag, inspect, pin_with_wait, pull_pinned,
+    Lookup, RegistryWait, copy_pin, has_loaded_tag, inspect, is_loaded, pin_with_wait, pull_pinned,
     stored_variants,
 };
 use crate::live_view::{self, Mark};
@@ -57,10 +57,7 @@ pub(super) fn exemption(
         || !has_tag(strip_digest(image))
     {
         Some("its image is pinned to a digest")
-    } else if !takes_loaded
-        && found.as_ref().is_some_and(|it| it.repo_digests.is_empty())
-        && is_tag_loaded()
-    {
+    } else if !takes_loaded && found.as_ref().is_some_and(is_loaded) && is_tag_loaded() {
         Some("its image was built or loaded; --loaded takes a newer one")
     } else if !image.contains('@') {
         Some("it has no digest to roll back to; 'up -d --pull always' records one")

@@ -26,6 +26,7 @@ use crate::deploy::cluster;
 use crate::deploy::options::Goal;
 use crate::deploy::spec::image_of;
 use crate::deploy::spec::key_of;
+use crate::deploy::wait::is_idle;
 use crate::deploy::wait::new_tasks::NewTasks;
 use crate::deploy::wait::progress::Progress;
 use crate::deploy::wait::snapshot::{Snapshot, is_periodic};
@@ -91,7 +92,7 @@ pub(super) struct Monitor<'a> {
     timeout_secs: u64,
     /// How long tasks must work.
     period_secs: u64,
-    /// A rollback tolerates crashes until the timeout, and ignores the first signal.
+    /// A rollback tolerates restarts until the timeout, and ignores the first signal.
     is_rollback: bool,
     services: Vec<Watched>,
     /// The service that made [`Self::wait`] fail.
@@ -176,7 +177,8 @@ impl<'a> Monitor<'a> {
                 plain(Problem::new(format!("service {name} was stopped or removed")).about(&name))
             })?;
             let ready_secs = watched.ready_secs(service, snapshot);
-            let mut failure = watched.failure(service, snapshot).filter(|_| !self.is_rollback);
+            let is_final = !self.is_rollback || is_idle(service, &snapshot.tasks);
+            let mut failure = watched.failure(service, snapshot).filter(|_| is_final);
             if watched.progress.satisfies(Condition::Started)
                 && !std::mem::replace(&mut watched.has_run_hooks, true)
             {

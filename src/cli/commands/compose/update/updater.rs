@@ -149,6 +149,15 @@ impl<'a> Updater<'a> {
         self.update(|change| !change.data.is_empty(), monitor)
     }
 
+    /// Copies the data that [`Self::apply`] may have migrated to its standbys.
+    pub(super) fn update_standbys(&mut self) -> Result<(), CliError> {
+        let migrated = self.changes.iter().filter(|change| change.may_have_migrated());
+        let names = Vec::from_iter(migrated.flat_map(|change| &change.data));
+        (self.fence)()?;
+        let is_affected = |standby: &Standby| names.iter().any(|name| standby.covers(name));
+        data::update_standbys(self.project, &is_affected, &mut self.ctx)
+    }
+
     /// The points of an earlier attempt also serve the services that start now, if they have all their data.
     fn keep_points_if_complete(&mut self) -> Result<(), CliError> {
         let standbys = data::with_points(&self.ctx.client, &self.points)?.unwrap_or_default();
@@ -347,6 +356,7 @@ impl<'a> Updater<'a> {
     fn roll_back(&mut self) -> Result<(), CliError> {
         if self.args.restore_data && self.changes.iter().any(Change::may_have_migrated) {
             self.restore_data(&self.standbys(Change::may_have_migrated)?)?;
+            self.wait_for_dependencies()?;
         }
         self.revert(|change| change.stage != Stage::Planned)?;
         self.ctx.print_error("The services have their previous images.")
@@ -356,9 +366,12 @@ impl<'a> Updater<'a> {
     /// caller ends the revision, even if the previous definitions do not work either.
     pub(super) fn roll_back_revision(&mut self) -> Result<(), CliError> {
         images::pull_previous(&self.changes, &mut self.ctx)?;
-        if self.args.restore_data && self.follows_migration() {
+        let restores_data = self.args.restore_data && self.follows_migration();
+        if restores_data {
             let standbys = data::with_points(&self.ctx.client, &self.points)?;
             self.restore_data(&standbys.ok_or_else(|| plain("the restore points are gone"))?)?;
+            let is_restored = |standby: &Standby| self.points.contains_key(&standby.id);
+            data::update_standbys(self.project, &is_restored, &mut self.ctx)?;
         }
         // From here on, a repeated rollback must not restore the data again.
         for change in self.changes.iter_mut().filter(|change| change.has_migrated) {
@@ -368,6 +381,9 @@ impl<'a> Updater<'a> {
                 it.revision_step.iter_mut().for_each(|step| step.has_migrated = false);
                 it.restore_points.clear();
             })?;
+        }
+        if restores_data {
+            self.wait_for_dependencies()?;
         }
         let added = Vec::from_iter(self.changes.extract_if(.., |it| it.scope == Scope::Added));
         if !added.is_empty() {
@@ -394,12 +410,20 @@ impl<'a> Updater<'a> {
         }
         self.stop(Change::may_have_migrated)?;
         (self.fence)()?;
-        requests.iter().try_for_each(|request| data::restore(request, &mut self.ctx))?;
-        // The restore has restarted the dependencies that the update does not change.
+        requests.iter().try_for_each(|request| data::restore(request, &mut self.ctx))
+    }
+
+    /// Waits for the dependencies that a restore has restarted, and that the update has not changed.
+    fn wait_for_dependencies(&mut self) -> Result<(), CliError> {
         let mut monitor = Monitor::for_rollback(self.project, self.args);
         let now = Snapshot::fetch(&self.ctx.client, self.project)?;
         for service in now.services.iter().filter(|service| !is_idle(service, &now.tasks)) {
-            if self.changes.iter().any(|change| change.needs.contains(&service.spec.name)) {
+            let name = &service.spec.name;
+            let is_changed =
+                |change: &Change| change.stage != Stage::Planned && change.name() == name;
+            if self.changes.iter().any(|change| change.needs.contains(name))
+                && !self.changes.iter().any(is_changed)
+            {
                 monitor.add(&self.ctx.client, &service.spec)?;
             }
         }

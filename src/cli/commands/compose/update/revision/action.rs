@@ -74,7 +74,7 @@ impl Situation<'_> {
     }
 
     fn for_folder(self) -> Action {
-        let Revisions { current, failed, attempt, lacks_files, .. } = self.revisions;
+        let Revisions { current, attempt, lacks_files, .. } = self.revisions;
         let Some(wanted) = self.wanted else { return Action::End(Verdict::NoFolder) };
         let begun = attempt.as_ref().map(|it| it.revision);
         let newest = begun.max(*current).map_or(0, |it| it.number);
@@ -82,15 +82,15 @@ impl Situation<'_> {
         match current {
             _ if wanted.number < newest => Action::End(Verdict::Older { newest }),
             _ if is_first => Action::Deploy,
-            Some(current) if *current == wanted && *lacks_files && self.has_services => {
-                Action::Complete
-            }
-            Some(current) if *current == wanted => Action::End(Verdict::Current),
+            Some(_) if !self.has_services => Action::End(Verdict::Down),
+            Some(current) if wanted.is_copy_of(*current) && *lacks_files => Action::Complete,
+            Some(current) if wanted.is_copy_of(*current) => Action::End(Verdict::Current),
             Some(current) if current.number == wanted.number => Action::End(Verdict::Conflict),
-            _ if failed.contains(&wanted) && !self.is_retry => Action::End(Verdict::Failed),
+            _ if self.revisions.has_failed(wanted) && !self.is_retry => {
+                Action::End(Verdict::Failed)
+            }
             _ if self.has_services => Action::Apply,
-            Some(_) => Action::End(Verdict::Down),
-            None => Action::Deploy,
+            _ => Action::Deploy,
         }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     const fn revision(number: u64) -> Revision {
-        Revision { number, checksum: 1 }
+        Revision { number, checksum: 1, archives: Some(1) }
     }
 
     fn situation(revisions: &Revisions, wanted: u64, journal: Journal) -> Situation<'_> {
@@ -150,10 +150,17 @@ mod tests {
     fn other_files_and_a_retry_get_another_attempt() {
         let settled = record(None);
         let with_other_files = |number| {
-            let wanted = Some(Revision { number, checksum: 2 });
+            let wanted = Some(Revision { checksum: 2, ..revision(number) });
             Situation { wanted, ..situation(&settled, 0, Empty) }.next_action()
         };
         assert_eq!([5, 6].map(with_other_files), [End(Verdict::Conflict), Apply]);
+        let with_archives = |number, archives| {
+            let wanted = Some(Revision { archives, ..revision(number) });
+            Situation { wanted, ..situation(&settled, 0, Empty) }.next_action()
+        };
+        assert_eq!([5, 6].map(|it| with_archives(it, Some(2))), [End(Verdict::Conflict), Apply]);
+        let without_archives = [5, 6].map(|it| with_archives(it, None));
+        assert_eq!(without_archives, [End(Verdict::Current), End(Verdict::Failed)]);
         let unfinished = record(Some((6, AttemptPhase::Applying)));
         for (revisions, journal) in [(&settled, Empty), (&unfinished, Blocked)] {
             let retry = Situation { is_retry: true, ..situation(revisions, 6, journal) };
@@ -170,6 +177,8 @@ mod tests {
         };
         let (unknown, settled) = (Revisions::default(), record(None));
         assert_eq!([&unknown, &settled].map(when_down), [Deploy, End(Verdict::Down)]);
+        let current = Situation { has_services: false, ..situation(&settled, 5, Empty) };
+        assert_eq!(current.next_action(), End(Verdict::Down));
         assert_eq!(situation(&unknown, 7, Empty).next_action(), Apply);
         let first = Revisions { current: None, ..record(Some((2, AttemptPhase::First))) };
         let actions = [1, 2, 3].map(|wanted| situation(&first, wanted, Empty).next_action());

@@ -20,7 +20,7 @@ use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::revision::Revision;
 
-use crate::client::{Client, Payload, encode};
+use crate::client::{Client, Payload, encode, nodes};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
 use crate::deploy::load::{self, LoadOptions};
@@ -262,6 +262,23 @@ fn loaded_pin(client: &Client, tag: &str) -> Result<(String, TaskSpec), CliError
     });
     pin.placement.get_or_insert_default().platforms = platforms.collect();
     Ok((image, pin))
+}
+
+/// Has the other nodes drop the tags that earlier revisions have loaded there, which `up` would take
+/// for the user's choice. `images` are pinned. A failure is only reported.
+pub(super) fn drop_outdated_tags(
+    client: &Client,
+    images: &BTreeSet<&str>,
+    loaded_tags: &BTreeSet<String>,
+) {
+    let is_loaded =
+        |image: &&&str| canonical(strip_digest(image)).is_some_and(|it| loaded_tags.contains(&it));
+    for image in images.iter().filter(is_loaded) {
+        let path = format!("/skep/pinned-tag?loaded=1&image={}", encode(image));
+        for node in nodes::reachable(client).unwrap_or_default() {
+            report(node.client.post_empty(&path).map(drop));
+        }
+    }
 }
 
 /// Gives these tags of this node back to the images of the services. A failure is only reported, because

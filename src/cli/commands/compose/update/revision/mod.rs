@@ -224,7 +224,12 @@ impl<'a> Run<'a> {
             Some(current) => format!("revision {}", current.number),
             None => "its previous definitions".to_owned(),
         };
-        let from = folder.map_or_else(|| "DIR".to_owned(), |it| argument(&it.files.directory));
+        let is_meant = |it: &&Folder| {
+            revisions.unfinished().is_none_or(|next| next.number <= it.revision.number)
+        };
+        let from = folder
+            .filter(is_meant)
+            .map_or_else(|| "DIR".to_owned(), |it| argument(&it.files.directory));
         let flag = if self.steps.args.restore_data { " --restore-data" } else { "" };
         let retry = format!("skep compose update --from {from}{flag} --retry");
         let compose = format!("skep compose -p {}", argument(project));
@@ -278,19 +283,22 @@ impl<'a> Run<'a> {
         let project = self.steps.project;
         let compose = format!("skep compose -p {}", argument(project));
         let mut text = format!(
-            ". Send a newer revision, or choose:\nTry it again:\n{}\nReturn to the previous revision, \
+            ". Send a newer revision, or choose:\nTry it again from its folder:\n{}\nReturn to the previous revision, \
              if that can read the current data:\n{}",
             command_line(retry),
             command_line(&format!("{compose} update --rollback"))
         );
-        if changes::restore_points(&fetch(project, ctx)?, &ctx.client)?.is_some() {
+        let has_points = changes::restore_points(&fetch(project, ctx)?, &ctx.client)?.is_some();
+        if has_points {
             text += &format!(
                 "\nReturn to the previous revision and its data, and lose the writes since then:\n{}",
                 command_line(&format!("{compose} update --rollback --restore-data"))
             );
         }
         let number = revisions.unfinished().map(|it| format!(" {}", it.number)).unwrap_or_default();
-        let cause = format!("Revision{number} is unfinished, and may have changed the data");
+        let points = if has_points { "" } else { ", which has no restore point" };
+        let cause =
+            format!("Revision{number} is unfinished, and may have changed the data{points}");
         let problem = Problem::new(cause).separated_by(". ");
         Ok(problem.mention("See", format!("{compose} logs")).advise(text))
     }

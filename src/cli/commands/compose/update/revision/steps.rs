@@ -8,13 +8,13 @@ use skep_model::update_labels::UpdateLabels;
 use super::action::Action;
 use super::changes::{self, step_of};
 use super::claim::Claim;
-use super::folder::{Folder, restore_tags};
+use super::folder::{Folder, drop_outdated_tags, restore_tags};
 use super::is_marked;
 use crate::args::compose::Update;
 use crate::commands::compose::update::change::{Change, Scope, edit_labels};
-use crate::commands::compose::update::fetch;
 use crate::commands::compose::update::monitor::{self, Monitor};
 use crate::commands::compose::update::updater::Updater;
+use crate::commands::compose::update::{data, fetch};
 use crate::context::Context;
 use crate::deploy::apply::{self, project_files, stop};
 use crate::deploy::options::{BuildPolicy, DeployOptions, Goal};
@@ -69,7 +69,8 @@ impl Steps<'_> {
         }
         if action == Action::Apply {
             let prefix = "the revision waits for a later run, because its volume or bind ";
-            self.check_data().map_err(|error| plain(error.problem().prefixed(prefix)))?;
+            data::check_reachable(&ctx.client, self.project)
+                .map_err(|error| plain(error.problem().prefixed(prefix)))?;
         }
         if !self.claim.take(seen, folder.map_or(begun, |it| it.revision), phase)? {
             return Ok(None);
@@ -162,13 +163,6 @@ impl Steps<'_> {
         Ok((plan, changes))
     }
 
-    /// Fails while some of the project's data is out of reach, because no revision would work then.
-    fn check_data(&self) -> Result<(), CliError> {
-        let groups = self.claim.record.state()?.groups;
-        let group = groups.iter().find(|group| !group.problem.is_empty());
-        group.map_or(Ok(()), |group| Err(plain(group.details.of(&group.problem))))
-    }
-
     fn apply(
         &mut self,
         folder: &Folder,
@@ -190,7 +184,8 @@ impl Steps<'_> {
         let fence = || self.claim.check().map(drop);
         updater.fence = &fence;
         let result = self.create_objects(&mut plan, &mut updater.changes, ctx);
-        if let Err(error) = result.and_then(|()| updater.apply(&mut monitor)) {
+        let result = result.and_then(|()| updater.apply(&mut monitor));
+        if let Err(error) = result.and_then(|()| updater.update_standbys()) {
             report(Err(error));
             if !self.is_at_fault(&updater.changes, &mut monitor, ctx)? {
                 return Ok(Outcome::Disturbed);
@@ -204,7 +199,9 @@ impl Steps<'_> {
             revisions.attempt.iter_mut().for_each(|it| it.phase = AttemptPhase::Accepted);
         })?;
         let updated = updater.changes.iter().filter(|change| change.has_new_image());
-        move_tags(&updated.map(|change| image_of(&change.new)).collect(), ctx);
+        let images = updated.map(|change| image_of(&change.new)).collect();
+        move_tags(&images, ctx);
+        drop_outdated_tags(&ctx.client, &images, &tags);
         self.plan = Some(plan);
         Ok(Outcome::Works)
     }
@@ -218,6 +215,7 @@ impl Steps<'_> {
     ) -> Result<(), CliError> {
         self.claim.edit(&|revisions| {
             let Some(attempt) = &mut revisions.attempt else { return };
+            revisions.refused.take_if(|number| *number <= attempt.revision.number);
             let mut created = changes::new_objects(plan);
             created.extend(attempt.created.drain(..));
             attempt.created.extend(created);
@@ -243,7 +241,7 @@ impl Steps<'_> {
         };
         report(monitor::print_log(ctx, failed));
         Ok(!outages.affect_any(&failed.needs)
-            && self.check_data().is_ok()
+            && data::check_reachable(&ctx.client, self.project).is_ok()
             && monitor::outage(&ctx.client, failed, &fetch(self.project, ctx)?).is_none())
     }
 
