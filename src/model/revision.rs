@@ -90,9 +90,11 @@ crate::json_keys!(@reflect RevisionsSwap { old, new });
 
 impl Revisions {
     pub fn set_current(&mut self, revision: Revision) {
-        self.current = Some(revision);
+        // The refused number may have been a typo. Otherwise the next run records it again.
+        if self.current.replace(revision) != Some(revision) {
+            self.refused = None;
+        }
         self.failed.retain(|failed| failed.number > revision.number);
-        self.refused.take_if(|number| *number <= revision.number);
     }
 
     #[must_use]
@@ -160,18 +162,19 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_shows_until_that_revision_or_a_newer_one_has_run() {
+    fn a_refusal_shows_until_another_revision_has_run() {
         let revision = |number| Revision { number, ..Revision::default() };
         let mut revisions = Revisions::default();
+        revisions.set_current(revision(2));
         revisions.add_refused(3);
-        revisions.add_refused(2);
         revisions.set_current(revision(2));
         assert_eq!(revisions.summary(), "2 (3 refused)");
         revisions.add_failed(revision(3));
         revisions.add_refused(3);
         assert_eq!(revisions.summary(), "2 (3 failed)");
+        revisions.add_refused(44);
         revisions.add_refused(4);
-        assert_eq!(revisions.summary(), "2 (4 refused)");
+        assert_eq!(revisions.summary(), "2 (44 refused)");
         revisions.set_current(revision(4));
         assert_eq!(revisions.summary(), "4");
     }

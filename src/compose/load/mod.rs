@@ -168,6 +168,7 @@ fn load_project(
         inactive,
         skipped,
         unread_files,
+        unset_variables: std::mem::take(&mut session.unset_variables),
     })
 }
 

@@ -173,7 +173,9 @@ fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     moved.apply(&node, &[QUICK], 1, "a new name");
     assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1 (2 refused)".to_owned(), task));
     assert!(check().contains("project shop: revision 2 was refused"), "{}", check());
-    Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "runs revision 2");
+    let unused = Folder::new(&node, 2, WEB);
+    busybox_archive(&unused.0.join("images/typo.tar"), "app:lastest", &node.dir);
+    unused.apply(&node, &[QUICK], 0, "app:lastest, which no service uses");
     assert!(!check().contains("was refused"), "{}", check());
 }
 
@@ -200,6 +202,7 @@ fn a_damaged_folder_changes_nothing() {
     with_content("compose.yaml", &replace("revision: 2", "revision: 1"), "with other files");
     with_content("compose.yaml", &replace("name: shop", ""), "has no project name");
     with_content("compose.yaml", &replace("file: config", "file: absent"), "absent");
+    with_content("compose.yaml", &replace("sleep 999", "sleep $TIME"), "for the variable TIME");
     let sums = "sha256sum compose.yaml config secret images/* >SHA256SUMS";
     run_checked(Command::new("sh").args(["-c", sums]).current_dir(&next.0));
     with_content("config", &|_| b"c1 ".to_vec(), "config has another checksum");
@@ -269,6 +272,16 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
     with_migration(node, 5, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
     with_migration(node, 6, "").apply(node, &[QUICK], 0, "runs revision 6");
     assert_runs(node, 6);
+}
+
+#[test]
+fn restore_data_never_migrates_the_only_copy() {
+    let node = Node::swarm();
+    with_migration(&node, 1, "").with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
+    with_migration(&node, 2, "exit 1").apply(&node, &[QUICK], 1, "has no restore point");
+    let next = with_migration(&node, 3, "");
+    next.apply(&node, &[QUICK, RESTORING], 1, "needs a current standby");
+    next.apply(&node, &[QUICK], 0, "runs revision 3");
 }
 
 /// The standby has no round of its own for an hour.

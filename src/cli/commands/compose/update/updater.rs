@@ -74,6 +74,10 @@ impl<'a> Updater<'a> {
     /// Pulls the images, and changes nothing else. Returns the monitor for [`Self::apply`].
     pub(super) fn prepare(&mut self) -> Result<Monitor<'a>, CliError> {
         self.check_cluster()?;
+        if self.follows_migration() {
+            self.keep_points_if_complete()?;
+            self.standbys_without_points()?;
+        }
         images::pull(&self.changes, self.before, &mut self.ctx)?;
         self.check_cluster()?;
         monitor::handle_signals()?;
@@ -135,7 +139,10 @@ impl<'a> Updater<'a> {
         self.stop(|change| change.stops_first)?;
         self.update(|change| change.data.is_empty() && change.scope != Scope::Dropped, monitor)?;
         if self.follows_migration() {
-            self.keep_points_if_complete()?;
+            // The previous revision may not read this data, so no rollback uses these points.
+            for standby in self.standbys_without_points()? {
+                data::create_point(&standby, &mut self.ctx)?;
+            }
         } else if self.args.restore_data {
             let standbys = self.standbys(Change::has_new_program)?;
             self.stop(|change| change.has_new_program() && !change.data.is_empty())?;
@@ -147,6 +154,12 @@ impl<'a> Updater<'a> {
             report(self.create_points(&standbys));
         }
         self.update(|change| !change.data.is_empty(), monitor)
+    }
+
+    /// The standbys that `--restore-data` needs if the points of an earlier attempt are gone.
+    fn standbys_without_points(&self) -> Result<Vec<Standby>, CliError> {
+        let is_needed = self.args.restore_data && self.points.is_empty();
+        if is_needed { self.standbys(Change::has_new_program) } else { Ok(Vec::new()) }
     }
 
     /// Copies the data that [`Self::apply`] may have migrated to its standbys.

@@ -74,6 +74,10 @@ impl Folder {
         if project.is_named_after_directory {
             return Err(refuse("has no project name", "add 'name: NAME' to its Compose file"));
         }
+        if let Some(name) = project.unset_variables.first() {
+            let remedy = format!("set it in .env, write ${{{name}-}} for an empty default");
+            return Err(refuse(&format!("has no value for the variable {name}"), &remedy));
+        }
         let files = project_files::collect(&project, &options, client);
         let revision = revision::of_folder(&stack, &files)?.ok_or_else(|| {
             refuse("has no revision", "add 'x-skep: {revision: 1}' to its Compose file")
@@ -162,6 +166,10 @@ impl Folder {
                 let problem = error.problem().prefixed(format!("cannot load {name}: "));
                 plain(problem.suffixed("\nCopy the archive again, or make room for it."))
             })?);
+        }
+        let used = self.stack.services.iter().filter_map(|it| canonical(image_of(&it.spec)));
+        for tag in tags.difference(&used.collect()) {
+            ctx.print_error(&format!("WARNING: an archive has {tag}, which no service uses"))?;
         }
         self.check_unchanged().map(|()| tags)
     }
