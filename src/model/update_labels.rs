@@ -29,6 +29,10 @@ const PREVIOUS_PLATFORMS: &str = "skep.update.previous-platforms";
 /// `STANDBY_ID=TIME,` for each restore point.
 const RESTORE_POINTS: &str = "skep.update.restore-points";
 
+/// Ends a value of [`UpdateLabels::point_request`] that asks for an ordinary round. Its restore point
+/// does not displace those from before an update or a restore.
+pub const PLAIN_ROUND_SUFFIX: &str = "-plain";
+
 /// The time of a restore point, by the ID of its standby.
 pub type RestorePoints = Labels;
 

@@ -13,6 +13,7 @@ use skep_model::standby::{
     COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
     Standby, Summary,
 };
+use skep_model::update_labels::PLAIN_ROUND_SUFFIX;
 
 use super::Context;
 use super::io::Action;
@@ -81,7 +82,8 @@ impl Rounds {
         if !is_urgent && !cx.is_due(self.due) {
             return Vec::new();
         }
-        let reason = if is_update { Reason::Update } else { Reason::Interval };
+        let has_reason = is_update && !is_plain_request(&record.copied.images, &plan.wanted.images);
+        let reason = if has_reason { Reason::Update } else { Reason::Interval };
         vec![Action::OnHolder(NodeAction::CheckDisk), self.begin(record, &plan.wanted, reason, cx)]
     }
 
@@ -239,6 +241,14 @@ impl Rounds {
         self.last.iter_mut().for_each(|it| it.0.images.clone_from(&copied.images));
         copied
     }
+}
+
+/// Whether the only change is a request for an ordinary round.
+fn is_plain_request(old: &Labels, new: &Labels) -> bool {
+    let mut images = new.clone();
+    images.retain(|key, _| !label::POINT_REQUEST.has_name(key));
+    label::POINT_REQUEST.get(new).is_some_and(|it| it.ends_with(PLAIN_ROUND_SUFFIX))
+        && !has_update(old, &images)
 }
 
 fn has_update(old: &Labels, new: &Labels) -> bool {

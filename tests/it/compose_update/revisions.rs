@@ -164,6 +164,7 @@ fn a_refused_revision_fails_the_check_and_keeps_its_number() {
         (absent, "no node has the image"),
     ] {
         Folder::new(&node, 2, services).apply(&node, &[QUICK], 1, text);
+        assert_eq!(revision(&node), "1 (2 refused)");
     }
     let moved = Folder::new(&node, 2, WEB);
     let subnet = "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
@@ -298,6 +299,9 @@ fn a_failover_after_a_revision_or_its_rollback_has_the_matching_data() {
         let files = run_checked(Command::new("sh").args(["-c", script, "sh"]).args(copy));
         let files = String::from_utf8_lossy_owned(files.stdout);
         assert_eq!(Vec::from_iter(files.split_whitespace()), ["row", &number.to_string()]);
+        // The extra round must not displace the points that outlast the history's size limit.
+        let history = node.ok(&["volume", "history", "shop_data"]);
+        assert_eq!(history.matches("update").count(), 1, "{history}");
     }
 }
 

@@ -10,7 +10,7 @@ use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
-use skep_model::update_labels::RestorePoints;
+use skep_model::update_labels::{PLAIN_ROUND_SUFFIX, RestorePoints};
 
 use super::change::edit_labels;
 use super::monitor::{is_interrupted, pause};
@@ -101,42 +101,40 @@ pub(super) fn with_points(
 
 /// Creates a restore point with all writes up to this call. Returns its time.
 pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
-    let data =
-        Problem::new(DataName::join(&standby.data, ", ")).about_all(&standby.data).single_line();
-    ctx.print_note(&data.clone().prefixed("Creating a restore point of "))?;
-    let failure = || {
-        plain(
-            data.clone()
-                .prefixed("cannot create a restore point of ")
-                .run("see", "skep volume standby ls"),
-        )
-    };
+    ctx.print_note(&describe("Creating a restore point of ", standby))?;
     let client = &ctx.client;
-    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
-    let mut copies =
-        volumes.iter().chain(&binds).filter(|copy| copy.claimed && standby.covers(&copy.name));
-    let service = copies.find_map(|copy| copy.services.first()).ok_or_else(failure)?;
     let last = history(client, standby)?.last().map(|point| point.number);
-    let (request, start) = (now_micros().to_string(), Instant::now());
-    edit_labels(client, service, &|it| it.point_request = Some(request.clone()))?;
-    let is_copied = wait_for_round(client, &standby.id, &request, start);
-    edit_labels(client, service, &|it| it.point_request = None)?;
-    let points = if is_copied? { history(client, standby)? } else { Vec::new() };
+    let points =
+        if run_round(client, standby, "")? { history(client, standby)? } else { Vec::new() };
     let point = points
         .iter()
         .rfind(|point| Some(point.number) > last && point.reason == Reason::Update.as_str());
-    Ok(point.ok_or_else(failure)?.time.clone())
+    let point = point.ok_or_else(|| round_error("cannot create a restore point of ", standby))?;
+    Ok(point.time.clone())
 }
 
-/// Fails while some of the project's data is out of reach.
-pub(super) fn check_reachable(client: &Client, project: &str) -> Result<(), CliError> {
+fn describe(prefix: &str, standby: &Standby) -> Problem {
+    let data = Problem::new(DataName::join(&standby.data, ", ")).about_all(&standby.data);
+    data.single_line().prefixed(prefix)
+}
+
+fn round_error(prefix: &str, standby: &Standby) -> CliError {
+    plain(describe(prefix, standby).run("see", "skep volume standby ls"))
+}
+
+/// Fails while a matching group of the project's data is out of reach.
+pub(super) fn check_reachable(
+    client: &Client,
+    project: &str,
+    matches: &dyn Fn(&DataName) -> bool,
+) -> Result<(), CliError> {
     let groups = ProjectClient::new(client, project, &[]).state()?.groups;
-    let group = groups.iter().find(|group| !group.problem.is_empty());
+    let group = groups.iter().find(|it| !it.problem.is_empty() && it.data.iter().any(matches));
     group.map_or(Ok(()), |group| Err(plain(group.details.of(&group.problem))))
 }
 
 /// Runs a round of each matching standby, so that a failover does not bring back data that the services
-/// cannot read. Fails if the data's node is lost. A lost standby is no reason to stop the services.
+/// cannot read. Fails if the node of that data is lost. A lost standby is no reason to stop the services.
 pub(super) fn update_standbys(
     project: &str,
     matches: &dyn Fn(&Standby) -> bool,
@@ -145,12 +143,28 @@ pub(super) fn update_standbys(
     let mut standbys = crate::client::standbys::fetch(&ctx.client)?;
     standbys.retain(matches);
     for standby in standbys.iter().filter(|it| it.can_copy && it.has_current_data()) {
-        match create_point(standby, ctx) {
+        ctx.print_note(&describe("Updating the standby of ", standby))?;
+        match run_round(&ctx.client, standby, PLAIN_ROUND_SUFFIX) {
+            Ok(true) => {}
+            Ok(false) => report(Err(round_error("cannot update the standby of ", standby))),
             Err(error) if is_interrupted() => return Err(error),
-            result => report(result.map(drop)),
+            Err(error) => report(Err(error)),
         }
     }
-    if standbys.is_empty() { Ok(()) } else { check_reachable(&ctx.client, project) }
+    check_reachable(&ctx.client, project, &|name| standbys.iter().any(|it| it.covers(name)))
+}
+
+/// Returns whether a round has copied all writes up to this call. `suffix` ends the request's value.
+fn run_round(client: &Client, standby: &Standby, suffix: &str) -> Result<bool, CliError> {
+    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
+    let mut copies =
+        volumes.iter().chain(&binds).filter(|copy| copy.claimed && standby.covers(&copy.name));
+    let Some(service) = copies.find_map(|copy| copy.services.first()) else { return Ok(false) };
+    let (request, start) = (format!("{}{suffix}", now_micros()), Instant::now());
+    edit_labels(client, service, &|it| it.point_request = Some(request.clone()))?;
+    let is_copied = wait_for_round(client, &standby.id, &request, start);
+    edit_labels(client, service, &|it| it.point_request = None)?;
+    is_copied
 }
 
 fn wait_for_round(

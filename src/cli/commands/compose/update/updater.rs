@@ -39,6 +39,8 @@ pub(super) struct Updater<'a> {
     before: &'a Snapshot,
     pub changes: Vec<Change>,
     pub fence: Fence<'a>,
+    /// The changes finish an interrupted revision, whose migration has already begun.
+    pub is_resumed: bool,
     points: RestorePoints,
     ctx: Context,
 }
@@ -53,7 +55,16 @@ impl<'a> Updater<'a> {
         ctx: Context,
     ) -> Result<Self, CliError> {
         let points = data::recorded_points(before);
-        let updater = Self { args, project, before, changes, fence: &|| Ok(()), points, ctx };
+        let updater = Self {
+            args,
+            project,
+            before,
+            changes,
+            fence: &|| Ok(()),
+            is_resumed: false,
+            points,
+            ctx,
+        };
         if args.restore_data && !updater.follows_migration() {
             updater.standbys(Change::has_new_program)?;
         }
@@ -173,7 +184,13 @@ impl<'a> Updater<'a> {
 
     /// The points of an earlier attempt also serve the services that start now, if they have all their data.
     fn keep_points_if_complete(&mut self) -> Result<(), CliError> {
-        let standbys = data::with_points(&self.ctx.client, &self.points)?.unwrap_or_default();
+        let client = &self.ctx.client;
+        let mut standbys = data::with_points(client, &self.points)?.unwrap_or_default();
+        // A new migration needs a standby that is up. One that has begun cannot wait for it.
+        standbys.retain(|standby| match data::has_point(client, standby, &self.points) {
+            Ok(has_point) => has_point,
+            Err(_) => self.is_resumed,
+        });
         let changed = self.changes.iter().filter(|change| change.has_new_program());
         let mut names = changed.flat_map(|change| &change.data);
         let is_known = |standby: &Standby, name| {

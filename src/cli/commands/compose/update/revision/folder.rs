@@ -98,18 +98,21 @@ impl Folder {
         self.image_files.keys().filter(|path| is_archive(path))
     }
 
-    /// Refuses a folder that cannot be a revision, or whose copy is not complete. Writes nothing.
+    /// Refuses a folder whose copy is not complete. Writes nothing.
     pub(super) fn verify(&self) -> Result<(), CliError> {
+        self.verify_checksums()?;
+        std::thread::sleep(SETTLE_TIME);
+        self.check_unchanged()
+    }
+
+    fn check_mounts(&self) -> Result<(), CliError> {
         let mut diagnostics = Diagnostics::default();
         for service in self.stack.services.iter().filter(|it| !it.local_paths.is_empty()) {
             let message = "a revision cannot mount a path of its folder, which has no rollback: use \
                            a volume for data, and configs or secrets for files";
             service.origin.error(&mut diagnostics, message);
         }
-        load::report(diagnostics)?;
-        self.verify_checksums()?;
-        std::thread::sleep(SETTLE_TIME);
-        self.check_unchanged()
+        load::report(diagnostics)
     }
 
     fn check_unchanged(&self) -> Result<(), CliError> {
@@ -182,6 +185,7 @@ impl Folder {
         deployed: &[Service],
         client: &Client,
     ) -> Result<Stack, CliError> {
+        self.check_mounts()?;
         let mut stack = self.stack.clone();
         for service in &mut stack.services {
             let name = with_tag(image_of(&service.spec));

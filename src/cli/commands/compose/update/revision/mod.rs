@@ -232,7 +232,6 @@ impl<'a> Run<'a> {
             .map_or_else(|| "DIR".to_owned(), |it| argument(&it.files.directory));
         let flag = if self.steps.args.restore_data { " --restore-data" } else { "" };
         let retry = format!("skep compose update --from {from}{flag} --retry");
-        let compose = format!("skep compose -p {}", argument(project));
         let problem = match (verdict, self.outcome) {
             (Verdict::Unfinished, _) => self.choices(revisions, &retry, ctx)?,
             (_, Some(Outcome::Works)) => {
@@ -252,10 +251,7 @@ impl<'a> Run<'a> {
             }
             (Verdict::Down, None) => Problem::new(format!("project {project} is down"))
                 .mention("start it with", "skep compose up -d")
-                .mention(
-                    format!(" in the folder of {current}, or delete it with"),
-                    format!("{compose} down --volumes"),
-                ),
+                .advise(format!(" in the folder of {current}")),
             (Verdict::Older { newest }, None) => {
                 let text = format!("Nothing to do: revision {wanted} is older than {newest}");
                 return ctx.for_progress().print_line(&text);

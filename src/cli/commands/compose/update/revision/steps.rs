@@ -69,7 +69,7 @@ impl Steps<'_> {
         }
         if action == Action::Apply {
             let prefix = "the revision waits for a later run, because its volume or bind ";
-            data::check_reachable(&ctx.client, self.project)
+            data::check_reachable(&ctx.client, self.project, &|_| true)
                 .map_err(|error| plain(error.problem().prefixed(prefix)))?;
         }
         if !self.claim.take(seen, folder.map_or(begun, |it| it.revision), phase)? {
@@ -177,6 +177,7 @@ impl Steps<'_> {
         let prepared = self.plan(folder, &tags, before, ctx).and_then(|(plan, changes)| {
             let mut updater =
                 Updater::new(self.args, self.project, before, changes, ctx.for_progress())?;
+            updater.is_resumed = seen.unfinished().is_some_and(|it| folder.revision.is_copy_of(it));
             Ok((plan, updater.prepare()?, updater))
         });
         let (mut plan, mut monitor, mut updater) = prepared
@@ -241,7 +242,7 @@ impl Steps<'_> {
         };
         report(monitor::print_log(ctx, failed));
         Ok(!outages.affect_any(&failed.needs)
-            && data::check_reachable(&ctx.client, self.project).is_ok()
+            && data::check_reachable(&ctx.client, self.project, &|_| true).is_ok()
             && monitor::outage(&ctx.client, failed, &fetch(self.project, ctx)?).is_none())
     }
 
