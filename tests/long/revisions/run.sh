@@ -220,7 +220,7 @@ cut_power() {
   # board_off kills the commands last. They must not react to the loss of their daemon before that.
   kill -STOP "${pids[@]}" 2>/dev/null || :
   board_off "$@" 2>>"$swarm_dir/$1/log" || die "cannot switch off boards $*"
-  are_gone "${pids[@]}" || die "a command survived the power cut of its board"
+  poll are_gone "${pids[@]}" || die "a command survived the power cut of its board"
   for n; do echo "--- $(date +%T.%3N) power cut" >>"$swarm_dir/$n/update.log"; done
 }
 
