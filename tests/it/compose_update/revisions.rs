@@ -485,6 +485,21 @@ fn plain_commands_on_another_manager_keep_the_image_of_a_revision() {
 }
 
 #[test]
+fn the_image_of_a_failed_revision_reaches_no_later_service() {
+    let cluster = Cluster::swarm(&["manager"]);
+    let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
+    // The second node never gets the first image, so it cannot give the tag back to that.
+    first.ok(&["node", "update", "--availability", "pause", &cluster.id(1)]);
+    let web = "\n  web: {<<: *app, command: sh -c 'test $$V != 2 && sleep 999'}";
+    Folder::new(first, 1, web).with_image(first, 1).apply(first, &[QUICK], 0, "runs revision 1");
+    Folder::new(first, 2, web).with_image(first, 2).apply(second, &[PATIENT], 1, "has failed");
+    second.fails(&["image", "inspect", "app:latest"]);
+    let next = Folder::new(first, 3, &format!("{web}\n  new: *app"));
+    next.apply(second, &[QUICK], 0, "runs revision 3");
+    assert_eq!(exec(first, "new", "echo $V"), "1");
+}
+
+#[test]
 fn a_plain_update_takes_a_newer_loaded_image_if_asked() {
     let node = Node::swarm();
     let folder =

@@ -110,6 +110,11 @@ impl Change {
         self.scope == Scope::Added || image_of(&self.old) != image_of(&self.new)
     }
 
+    pub(super) fn has_new_image_under_its_tag(&self) -> bool {
+        let [old, new] = [&self.old, &self.new].map(image_of);
+        old != new && strip_digest(old) == strip_digest(new)
+    }
+
     /// Whether the service runs something else than before. Another command or variable can migrate
     /// data as another image can.
     pub(super) fn has_new_program(&self) -> bool {

@@ -177,8 +177,8 @@ impl Folder {
         self.check_unchanged().map(|()| tags)
     }
 
-    /// The stack to plan. A service gets the image of an archive with its tag, or else keeps the image
-    /// that it has under that name. Other tags on the nodes may be left from a failed revision.
+    /// The stack to plan. A service gets the image of an archive with its tag, or else the image that it
+    /// or another service has under that name. Other tags on the nodes may be left from a failed revision.
     pub(super) fn stack_for(
         &self,
         loaded_tags: &BTreeSet<String>,
@@ -193,8 +193,9 @@ impl Folder {
                 deployed.iter().map(|it| &it.spec).find(|it| it.name == service.spec.name);
             // The same revision may be in another folder on each node.
             current.inspect(|it| label::CONFIG_FILES.copy(&it.labels, &mut service.spec.labels));
-            let kept = current.filter(|it| strip_digest(image_of(it)) == name);
-            service.pin = if canonical(&name).is_some_and(|it| loaded_tags.contains(&it)) {
+            let mut candidates = current.into_iter().chain(deployed.iter().map(|it| &it.spec));
+            let kept = candidates.find(|it| strip_digest(image_of(it)) == name);
+            service.pin = if has_tag_of(loaded_tags, &name) {
                 let (image, pin) = loaded_pin(client, &name)?;
                 Some(
                     kept.filter(|it| image_of(it) == image)
@@ -276,16 +277,15 @@ fn loaded_pin(client: &Client, tag: &str) -> Result<(String, TaskSpec), CliError
     Ok((image, pin))
 }
 
-/// Has the other nodes drop the tags that earlier revisions have loaded there, which `up` would take
-/// for the user's choice. `images` are pinned. A failure is only reported.
-pub(super) fn drop_outdated_tags(
-    client: &Client,
-    images: &BTreeSet<&str>,
-    loaded_tags: &BTreeSet<String>,
-) {
-    let is_loaded =
-        |image: &&&str| canonical(strip_digest(image)).is_some_and(|it| loaded_tags.contains(&it));
-    for image in images.iter().filter(is_loaded) {
+/// Whether one of these canonical tags is that of `image`.
+pub(super) fn has_tag_of(tags: &BTreeSet<String>, image: &str) -> bool {
+    canonical(strip_digest(image)).is_some_and(|tag| tags.contains(&tag))
+}
+
+/// Has each node drop the tag of these pinned images, if another revision has loaded it there. `up` would
+/// take that for the user's choice. A failure is only reported.
+pub(super) fn drop_outdated_tags(client: &Client, images: &BTreeSet<&str>) {
+    for image in images {
         let path = format!("/skep/pinned-tag?loaded=1&image={}", encode(image));
         for node in nodes::reachable(client).unwrap_or_default() {
             report(node.client.post_empty(&path).map(drop));

@@ -8,7 +8,7 @@ use skep_model::update_labels::UpdateLabels;
 use super::action::Action;
 use super::changes::{self, step_of};
 use super::claim::Claim;
-use super::folder::{Folder, drop_outdated_tags, restore_tags};
+use super::folder::{Folder, drop_outdated_tags, has_tag_of, restore_tags};
 use super::is_marked;
 use crate::args::compose::Update;
 use crate::commands::compose::update::change::{Change, Scope, edit_labels};
@@ -200,9 +200,10 @@ impl Steps<'_> {
             revisions.attempt.iter_mut().for_each(|it| it.phase = AttemptPhase::Accepted);
         })?;
         let updated = updater.changes.iter().filter(|change| change.has_new_image());
-        let images = updated.map(|change| image_of(&change.new)).collect();
+        let mut images = BTreeSet::from_iter(updated.map(|change| image_of(&change.new)));
         move_tags(&images, ctx);
-        drop_outdated_tags(&ctx.client, &images, &tags);
+        images.retain(|image| has_tag_of(&tags, image));
+        drop_outdated_tags(&ctx.client, &images);
         self.plan = Some(plan);
         Ok(Outcome::Works)
     }
@@ -257,6 +258,8 @@ impl Steps<'_> {
             })?;
         }
         let changes = changes::of_marked(before);
+        let retagged = changes.iter().filter(|it| it.has_new_image_under_its_tag());
+        let retagged = Vec::from_iter(retagged.map(|it| image_of(&it.old).to_owned()));
         if !changes.is_empty() {
             ctx.print_error(&format!("Rolling back revision {}", attempt.revision.number))?;
             monitor::handle_signals()?;
@@ -276,6 +279,7 @@ impl Steps<'_> {
             }
         }
         restore_tags(&ctx.client, &services);
+        drop_outdated_tags(&ctx.client, &retagged.iter().map(String::as_str).collect());
         self.claim.edit(&|revisions| revisions.attempt = None)
     }
 
