@@ -141,6 +141,13 @@ pub(super) fn pull(
         if has_loaded_tag([&manager].into_iter(), image) && inspect(&manager, image).is_some() {
             continue;
         }
+        // An earlier revision may have loaded the image on another node.
+        let has_loaded = |node: &Client| inspect(node, image).as_ref().is_some_and(is_loaded);
+        if change.scope != Scope::Image
+            && nodes::reachable(&manager)?.iter().any(|node| has_loaded(&node.client))
+        {
+            continue;
+        }
         ctx.print_step(&format!("Pulling {} for service {}", strip_digest(image), change.name()))?;
         let key = key_of(&change.new);
         let ctx = &mut ctx.for_pull(vec![key.to_owned()]);
