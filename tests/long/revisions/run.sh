@@ -212,7 +212,7 @@ wait_for_moment() {
   until has_run_on "${@:2}" || (($(now_ms) >= $1)); do sleep 0.05; done
 }
 
-# Cuts the power of boards, and verifies that their commands end too.   usage: cut_power NODE…
+# Cuts the power of boards, and ends their timers.   usage: cut_power NODE…
 cut_power() {
   local n pids=()
   for n; do mapfile -t -O ${#pids[@]} pids < <(echo "${timer_pids[n]}" && descendants "${timer_pids[n]}"); done
@@ -220,7 +220,8 @@ cut_power() {
   # board_off kills the commands last. They must not react to the loss of their daemon before that.
   kill -STOP "${pids[@]}" 2>/dev/null || :
   board_off "$@" 2>>"$swarm_dir/$1/log" || die "cannot switch off boards $*"
-  poll are_gone "${pids[@]}" || die "a command survived the power cut of its board"
+  # board_off misses a timer that has only just started, and has not entered its board yet.
+  kill -KILL "${pids[@]}" 2>/dev/null || :
   for n; do echo "--- $(date +%T.%3N) power cut" >>"$swarm_dir/$n/update.log"; done
 }
 
