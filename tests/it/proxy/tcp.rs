@@ -401,6 +401,8 @@ fn a_proxy_that_stays_at_its_limit_closes_its_ports_until_it_has_room() {
         let mut open: Vec<TcpStream> = (0..4).map(|_| connect("127.0.0.1:80")).collect();
         open.iter_mut().for_each(|stream| assert_eq!(read_name(stream, 3).unwrap(), "one"));
         assert_eq!(name_at("127.0.0.1:80").unwrap_err().kind(), ErrorKind::ConnectionReset);
+        // The proxy closes its ports in turn, so this connection may still be queued, and then reset.
+        name_at("127.0.0.1:81").unwrap_err();
         assert_eq!(name_at("127.0.0.1:81").unwrap_err().kind(), ErrorKind::ConnectionRefused);
         open.pop();
         eventually("the ports reopen", || name_at("127.0.0.1:81").is_ok());
