@@ -1,18 +1,21 @@
 # shellcheck shell=bash
 # Builds images from this machine's programs.
 
-# Packs the directory ROOT as ROOT.tar, in the format of `docker save`. CREATED sets its creation time.
+# Packs the directory ROOT as ROOT.tar, in the format of `docker save`. CREATED sets its creation time,
+# and BASE_LAYER names a tar file that becomes the layer below ROOT.
 #   usage: pack_image ROOT NAME:TAG CONFIG_JSON ARCHITECTURE
 pack_image() {
-  local parts=$1.parts digest
+  local parts=$1.parts layers=(${BASE_LAYER:+base.tar} layer.tar) digests
   mkdir "$parts"
+  [ -z "${BASE_LAYER:-}" ] || cp "$BASE_LAYER" "$parts/base.tar"
   tar -C "$1" -cf "$parts/layer.tar" .
-  digest=$(sha256sum <"$parts/layer.tar")
-  jq -n --argjson config "$3" --arg architecture "$4" --arg layer "sha256:${digest%% *}" \
-    '{os: "linux", $architecture, $config, rootfs: {type: "layers", diff_ids: [$layer]}}
+  digests=$(cd "$parts" && sha256sum "${layers[@]}" | jq -Rn '[inputs | "sha256:" + .[:64]]')
+  jq -n --argjson config "$3" --arg architecture "$4" --argjson digests "$digests" \
+    '{os: "linux", $architecture, $config, rootfs: {type: "layers", diff_ids: $digests}}
       + if env.CREATED then {created: env.CREATED} else {} end' >"$parts/config.json"
-  jq -n --arg name "$2" '[{Config: "config.json", RepoTags: [$name], Layers: ["layer.tar"]}]' >"$parts/manifest.json"
-  tar -C "$parts" -cf "$1.tar" manifest.json config.json layer.tar
+  jq -n --arg name "$2" '[{Config: "config.json", RepoTags: [$name], Layers: $ARGS.positional}]' \
+    --args "${layers[@]}" >"$parts/manifest.json"
+  tar -C "$parts" -cf "$1.tar" manifest.json config.json "${layers[@]}"
 }
 
 # Copies busybox and programs with their libraries.   usage: install_programs ROOT PROGRAM…

@@ -14,13 +14,6 @@ replace_after=
 
 # --- Boards ---
 
-# The cluster check queries the name server that isolate.sh has put into /etc/resolv.conf.
-start_name_server() {
-  ip -n "${swarm_ns}b" address add 198.51.100.53/32 dev br0
-  nsenter "--net=/run/netns/${swarm_ns}b" dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts \
-    --local=/#/ 2>"$swarm_dir/dnsmasq.log" &
-}
-
 create_card_image() {
   local config=$swarm_dir/card-files/etc
   card_files_create

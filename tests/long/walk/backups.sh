@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # The files of the walk share their variables.
 # The nightly backup, the accidents that must not destroy it, and its restores. Cron always writes to
-# the same folder, on a disk that both boards share.
+# the same folder, on a disk that all nodes share.
 
 # What the backup has. The file $backup_rows lists its rows, in the format of $acknowledged.
 backup_version=
@@ -59,13 +59,15 @@ assert_backup_rows() {
 
 # Restores the backup under another name, without starting it.
 check_backup() {
-  chore "mkdir ../verify; cd ../verify; skep compose restore $backup"
+  local data uploads
+  chore "mkdir ../verify; cd ../verify; skep compose -p verify restore $backup"
+  data=$(verify_directory)
+  uploads=$(on "$home" volume inspect --format '{{.Mountpoint}}' verify_uploads)
   [ "$(at_home "$home" 'cat verify/app.conf')" = "$backup_edit" ] || die "the backup lacks edit $backup_edit"
-  [ -z "$(at_home "$home" 'cat verify/data/faults')" ] || die "the backup has damaged data"
-  assert_backup_rows "$(at_home "$home" 'cat verify/data/rows')"
-  at_home "$home" "cmp verify/data/id \"\$(skep volume inspect --format '{{.Mountpoint}}' verify_uploads)/id\"" ||
-    die "the backup's volume does not belong to its rows"
-  chore 'skep volume rm verify_uploads; rm -r ../verify; sync -f .'
+  [ ! -s "$data/faults" ] || die "the backup has damaged data"
+  assert_backup_rows "$(print_stored_rows "$data")"
+  cmp "$data/id" "$uploads/id" || die "the backup's volume does not belong to its rows"
+  chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
 }
 
 # What a rehearsal must not change.
@@ -75,14 +77,14 @@ describe_original() {
   api_of "$home" /skep/volumes | jq -c '[.Volumes[], .Binds[]] | map(select(.Name | test("shop")) | [.Name, .NodeID, .Claimed])'
   api_of "$home" /skep/standbys | jq -c 'map(.ID)'
   at_home "$home" 'stat -c "%n %i %Y" shop/{compose.yaml,app.conf,Caddyfile}'
-  for n in 1 2; do
+  for n in "${nodes[@]}"; do
     api_of "$n" /images/json | jq -c 'map(select(.RepoTags | length > 0) | [.Id, .RepoTags]) | sort'
   done
 }
 
 copy_serves_backup() {
   output=$(fetch 8091 state) || output="no response"
-  [ "$output" = "version $backup_version, edit $backup_edit, file $backup_edit" ]
+  [ "$output" = "$(expected_state 8081 "$backup_version" "$backup_edit")" ]
 }
 
 # The user starts a copy from the backup beside the original, on other ports.
@@ -93,7 +95,7 @@ step_rehearsal() {
   chore "cd ../trial; sed -i 's/\[808/[809/' compose.yaml; skep compose up -d"
   WAIT_SECONDS=90 poll copy_serves_backup || die "the copy does not serve the backup: $output"
   [ -z "$(fetch 8091 faults)" ] || die "the copy has damaged data"
-  assert_backup_rows "$(fetch 8091 rows)"
+  assert_backup_rows "$(fetch 8091 cgi-bin/rows)"
   chore 'cd ../trial; skep compose down --volumes; cd ..; rm -r trial; sync -f .'
   after=$(describe_original)
   [ "$after" = "$before" ] || die "the rehearsal has changed the original: $(diff <(echo "$before") <(echo "$after"))"
@@ -116,6 +118,7 @@ step_restore() {
 # Runs the commands with which a refused backup says how to return to the previous one.
 follow_refusal() {
   local commands
+  interrupts_traffic
   mapfile -t commands < <(grep -A 3 '^To return to that backup' <<<"$output" | tail -n 3)
   [[ ${commands[1]:-} = *' restore '* ]] || die "the refusal names no restore: $output"
   chore "${commands[0]}"
@@ -127,6 +130,7 @@ follow_refusal() {
 
 # The user deletes the volume by mistake, and notices it after the next night.
 step_down_volumes() {
+  interrupts_traffic
   chore 'skep compose standby rm --force; skep compose down --volumes'
   refused_backup uploads
   chore 'skep compose up -d'
@@ -139,7 +143,7 @@ step_down_volumes() {
 # An update without --restore-data leaves the data half migrated.
 step_failed_migration() {
   publish broken
-  ! user 'skep compose update --monitor 2' || die "the update to a broken image has succeeded"
+  ! user "skep compose update $monitor_option" || die "the update to a broken image has succeeded"
   failed_update_at=$SECONDS
   if ((RANDOM % 2)); then step_down; fi
   refused_backup unfinished
@@ -156,21 +160,13 @@ step_backup_disk_missing() {
 
 has_stopped_service() { [ "$(api_of "$home" /services | jq 'any(.Spec.Stopped)')" = true ]; }
 
-reports_interrupted_backup() {
-  find_problems
-  [[ $problems = *backup* ]]
-}
-
 # The power fails while `backup --stop` has stopped the services. The next night's backup starts them.
 step_power_cut_in_backup() {
   try_backup "skep compose backup --stop $backup &
     until skep service inspect shop_db | grep -q '\"Stopped\": true' || ! kill -0 \$!; do :; done
     sleep 0.$((RANDOM % 5)); kill -KILL \$! || :; wait \$!" || :
-  board_off 1 2
-  boot 1 2
-  if has_stopped_service; then
-    WAIT_SECONDS=60 POLL_SECONDS=2 poll reports_interrupted_backup || die "the strict check reports no interrupted backup: $problems"
-  fi
+  step_power_cut
+  ! has_stopped_service || wait_for_report backup
   check_backup
   step_backup
 }

@@ -6,13 +6,12 @@
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../../lib/nodes.sh"
-. tests/long/boards/lib/boards.sh
-. tests/lib/registry.sh
 . tests/long/walk/project.sh
+. tests/long/walk/home.sh
 isolate "$@"
 
 padding_kib=10240
-start_project "$top/target/long/growth.log"
+start_project "$top/target/long/growth"
 
 has_image() { on "$1" image inspect "$(on 1 service inspect --format '{{.Spec.TaskTemplate.ContainerSpec.Image}}' shop_db)"; }
 used_kib() { du -sxk "$swarm_dir/$1/data" | cut -f1; }

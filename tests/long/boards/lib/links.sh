@@ -12,6 +12,13 @@ switch_configure() {
   on_switch sysctl -q net.ipv4.conf.all.arp_ignore=1
 }
 
+# The cluster check queries the name server that isolate.sh has put into /etc/resolv.conf.
+start_name_server() {
+  ip -n "${swarm_ns}b" address add 198.51.100.53/32 dev br0
+  nsenter "--net=/run/netns/${swarm_ns}b" dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts \
+    --local=/#/ 2>"$swarm_dir/dnsmasq.log" &
+}
+
 # Drops all frames of a board, which keeps its carrier.   usage: drop_out NODE SECONDS
 drop_out() {
   switch_link set "p$1" nomaster

@@ -1,5 +1,7 @@
 #!/bin/sh
-# The application of the walk. With /data, it first migrates that. A broken image damages the data.
+# The application of the walk. With /data, it first migrates that. A broken image damages the data, and a
+# crashing one does not start at all.
+[ ! -e /crashing ] && [ -s /run/secrets/token ] || exit 1
 version=$(cat /version)
 if [ -d /data ]; then
   if [ -e /broken ]; then
@@ -16,10 +18,13 @@ if [ -d /data ]; then
   fi
   [ "$(cat /uploads/id)" = "$(cat /data/id)" ] || echo "the volume does not belong to the rows" >>/data/faults
   echo "$version" >>/data/versions
-  touch /data/rows /data/faults
-  sync /data/id /data/versions /data/rows /data/faults /data
+  touch /data/faults
+  sync /data/id /data/versions /data/faults /data
+  trap '/store stop; exit 0' TERM
+  /store start || exit 1
+else
+  trap 'exit 0' TERM
 fi
 echo "version $version, edit $EDIT, file $(cat /app.conf 2>/dev/null || echo "$EDIT")" >/www/state
-trap 'exit 0' TERM
 httpd -f -p 80 -h /www &
 wait
