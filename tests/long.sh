@@ -11,7 +11,8 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 timing:90 mesh:5 postgres:25
-  standby:25 hint:10 boards:40 site:30 revisions:120 walk:35 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2
+  standby:25 hint:10 boards:40 site:30 revisions:120 walk_home:90 walk_cloud:150 walk_site:210
+  stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2
   guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25 hybrid:5 deny:5
   advisories:1 clone:30 vm:75 booted:30 booted_site:35 arm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
@@ -113,12 +114,24 @@ stage_site() { tests/long/site/run.sh; }
 # of them. After each, the site runs exactly one revision, with data that this revision can read.
 stage_revisions() { tests/long/revisions/run.sh; }
 
-# A random walk through a user's chores and accidents on two boards. SEED repeats one.
-# Then the disk space that 30 updates take.
-stage_walk() {
-  tests/long/walk/run.sh
+# Walks at random through chores and accidents: STEPS (default 250) steps with short intervals, and then
+# DEFAULT_STEPS (default 50) with the default intervals and PostgreSQL.
+walk() {
+  tests/long/walk/run.sh "$1"
+  DEFAULTS=1 STEPS=${DEFAULT_STEPS:-50} tests/long/walk/run.sh "$1"
+}
+
+# The walk on two boards. Then the disk space that 30 updates take.
+stage_walk_home() {
+  walk home
   tests/long/walk/growth.sh
 }
+
+# The walk on three VMs behind NAT and a load balancer, under load. Needs an idle machine.
+stage_walk_cloud() { walk cloud; }
+
+# The walk on a site of identical cards, with a worker on a slow uplink.
+stage_walk_site() { walk site; }
 
 # One Compose file with nginx, a private image, Redis and PostgreSQL, through moves, a restore and removal.
 stage_stack() { tests/long/stack/run.sh; }

@@ -11,8 +11,6 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/machine.sh
 
-# The budget of the aarch64 file.
-BYTES_MAX=$((9 << 20))
 # What ring and musl only enter where they have found the processor to have it, and what the unwinder has for others.
 DETECTED='neon|armv8|_hw$|_hw_|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
@@ -120,7 +118,4 @@ for target; do
 done
 (cd dist && sha256sum --quiet --check SHA256SUMS)
 # Last, so that a file that is too large has passed all else and has its table above.
-for target; do
-  bytes=$(stat -c %s "dist/skep-$version-$target")
-  [ "$target" != aarch64 ] || [ "$bytes" -le $BYTES_MAX ] || die "the file for aarch64 has $bytes bytes, $BYTES_MAX are allowed"
-done
+[[ " $* " != *" aarch64 "* ]] || tests/release/size.sh

@@ -36,6 +36,8 @@ jobs:
         env:
           # install.sh downloads from here. Only a tag has a release.
           DOWNLOAD_URL: ${{ github.ref_type == 'tag' && format('{0}/{1}/releases/download/{2}', github.server_url, github.repository, github.ref_name) || '' }}
+          # A new compiler must not keep a tagged release from its users.
+          SIZE_OVERRUN: ${{ github.ref_type == 'tag' && 'warn' || 'fail' }}
         run: tests/release.sh
       - name: Show the compilers
         run: tail -n +1 dist/*.buildinfo | sed 's/^/    /' >>"$GITHUB_STEP_SUMMARY"

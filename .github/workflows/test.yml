@@ -30,3 +30,25 @@ jobs:
         run: sudo ln -sf "$(command -v node)" "$(command -v npm)" /usr/local/bin
       - run: sudo tests/run.sh --all
       - run: sudo tests/long.sh variants
+
+  arm:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - run: sudo tests/run.sh
+
+  size:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - run: sudo cross/build.sh aarch64
+      - name: Report the size of the binary
+        # This shell sets pipefail.
+        shell: bash
+        run: tests/release/size.sh | tee -a "$GITHUB_STEP_SUMMARY"

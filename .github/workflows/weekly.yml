@@ -1,4 +1,4 @@
-# Finds what breaks without a commit, such as a new compiler in Debian or a new advisory.
+# Finds what breaks without a commit, such as a new compiler or a new advisory, and runs slow tests.
 name: Weekly
 
 on:
@@ -56,6 +56,31 @@ jobs:
           export SEEDS=1000 SEED_START=$((100000000 + GITHUB_RUN_NUMBER * 1000))
           echo "SEED_START=$SEED_START"
           cargo test --locked --profile sim --package skep-sim
+
+  long:
+    strategy:
+      fail-fast: false
+      matrix:
+        stage: [upgrade, guides, walk_home, walk_cloud, walk_site]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    permissions:
+      contents: read
+    steps:
+      # The stage `upgrade` builds the released commits.
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      # Each walk takes a new seed.
+      - run: sudo STEPS=40 DEFAULT_STEPS=5 tests/long.sh "$STAGE"
+        env:
+          STAGE: ${{ matrix.stage }}
+      - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
+        if: failure()
+        with:
+          name: logs-${{ matrix.stage }}
+          path: target/long/**/*.log
 
   # The Test workflow runs these tests too, but as root and with another build.
   readme-commands:

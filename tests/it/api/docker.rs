@@ -179,8 +179,8 @@ fn validation_errors_match_docker() {
             let error = docker.fails(&create_args(&["b", "--mount", &mount, "x/y:1"]));
             assert!(error.contains("missing required option: \"device\""), "{error}");
         }
-        let error = docker.fails(&create_args(&["b", "-p", "31000-60000:1-29001", "x/y:1"]));
-        assert!(error.contains("29001 published ports are more than the 4096"), "{error}");
+        let error = docker.fails(&create_args(&["b", "-p", "31000-35096:1-4097", "x/y:1"]));
+        assert!(error.contains("4097 published ports are more than the 4096"), "{error}");
         assert!(docker.fails(&["service", "ls", "-f", "bogus=1"]).contains("'bogus'"));
         assert!(docker.fails(&["service", "rm", "nope"]).contains("nope"));
         assert_eq!(

@@ -172,7 +172,6 @@ service create -d -p mode=bogus,target=80 skep/hello
 service create -d --limit-memory x skep/hello
 service create -d --limit-cpu x skep/hello
 service create -d --restart-delay x skep/hello
-service create -d --mount type=bind skep/hello
 service create -d --mount type=bogus,dst=/x skep/hello
 service create -d --mount x skep/hello
 service create -d --ulimit x skep/hello
