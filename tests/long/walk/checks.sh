@@ -116,9 +116,11 @@ check_acknowledged_change() {
 
 # --- The strict check ---
 
-# Sets $problems to the rows that fail the strict check.
+# Sets $problems to the rows that fail the strict check, and $check_status to its exit status.
 find_problems() {
-  user "skep check --cluster --strict --format json | jq -r '.Checks[] | select(.Problem) | .Detail'" || :
+  check_status=0
+  user "set -o pipefail; skep check --cluster --strict --format json | jq -r '.Checks[] | select(.Problem) | .Detail'" ||
+    check_status=$?
   problems=$output
 }
 
@@ -136,6 +138,7 @@ wait_for_report() {
 # A failed update is a problem for 15 minutes.
 is_all_well() {
   find_problems
+  [[ ($check_status = 0 && -z $problems) || ($check_status = 1 && -n $problems) ]] || return
   if [ -n "$failed_update_at" ] && ((SECONDS < failed_update_at + 900)); then
     problems=$(grep -v 'update failed' <<<"$problems") || :
   fi
@@ -143,12 +146,12 @@ is_all_well() {
     [[ $problems = *"$expected_problem"* ]] || return
     problems=$(grep -vF "$expected_problem" <<<"$problems") || :
   fi
-  [ -z "$problems" ] && { [ -n "$failed_update_at$expected_problem" ] || user 'skep check --cluster --strict'; }
+  [ -z "$problems" ]
 }
 
 check_strict() {
   WAIT_SECONDS=180 POLL_SECONDS=2 poll is_all_well ||
-    die "the strict check should report ${expected_problem:-nothing}, but reports: $problems"
+    die "the strict check should report ${expected_problem:-nothing}, but exits with $check_status and reports: $problems"
 }
 
 check_all() {

@@ -85,7 +85,7 @@ run_timer() {
     echo "--- $(date +%T)"
     at_home "$1" "$update $swarm_dir/repository/1 || :
       diff -r $swarm_dir/repository/newest/ shop >/dev/null || { rm -rf shop; cp -r $swarm_dir/repository/newest/ shop; }
-      $update shop" || echo "--- $(date +%T) status $?"
+      $update shop" || echo "--- status $? at $(date +%T)"
     echo "$EPOCHSECONDS" >>"$swarm_dir/$1/timer-runs"
     sleep $timer_seconds
   done

@@ -20,10 +20,10 @@ start_uplink() {
     ip route add default dev wan; sysctl -qw net.ipv4.ip_forward=1 net.netfilter.nf_conntrack_tcp_loose=0'
   on_uplink_router nft -f - <<'RULES'
 table ip router {
-  counter bytes {}
+  counter total {}
   chain translate { type nat hook postrouting priority srcnat; oifname wan masquerade; }
   chain outage { type filter hook forward priority -1; }
-  chain forward { type filter hook forward priority 0; iifname wan ct state != established drop; counter name bytes; }
+  chain forward { type filter hook forward priority 0; iifname wan ct state != established drop; counter name total; }
 }
 RULES
   renew_uplink_address
@@ -48,7 +48,7 @@ limit_uplink() {
 uplink_down() { on_uplink_router nft add rule ip router outage drop; }
 uplink_up() { on_uplink_router nft flush chain ip router outage; }
 
-uplink_bytes() { on_uplink_router nft -j list counter ip router bytes | jq '.nftables[].counter.bytes // empty'; }
+uplink_bytes() { on_uplink_router nft -j list counter ip router total | jq '.nftables[].counter.bytes // empty'; }
 
 # Creates the network namespace of the node behind the router, in place of machine_network.
 uplink_network() {

@@ -12,7 +12,7 @@ placement() {
 containers() {
   local n
   for n in "${nodes[@]}"; do
-    ! board_is_on "$n" || runc --root "$swarm_dir/$n/exec/runc" list --format json |
+    ! board_is_on "$n" || runc --root "$swarm_dir/$n/exec/runc" list --format json 2>/dev/null |
       jq -r --arg node "pi$n" '.[]? | select(.status == "running" or .status == "paused") | "\($node) \(.id) \(.pid)"'
   done | sort
 }
