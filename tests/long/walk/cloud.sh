@@ -2,7 +2,9 @@
 # The setting `cloud`: three managers behind 1:1 NAT and a load balancer, as in the guide. For each deploy,
 # CI builds the image of `web` and sends it to one VM. A client requests a page ten times a second.
 
+. tests/long/boards/lib/boards.sh
 . tests/lib/nat.sh
+. tests/long/walk/project.sh
 . tests/long/walk/outages.sh
 need_packages haproxy:haproxy
 

@@ -6,7 +6,6 @@
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../../lib/nodes.sh"
-. tests/long/walk/project.sh
 . tests/long/walk/home.sh
 isolate "$@"
 

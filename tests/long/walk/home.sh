@@ -2,6 +2,9 @@
 # The setting `home`: two boards that are both managers. The rows are in the bind ./data, and `web` reads a
 # USB disk, which both boards share.
 
+. tests/long/boards/lib/boards.sh
+. tests/long/walk/project.sh
+
 router=10.9.1.254
 entry_addresses=(10.9.1.1 10.9.1.2)
 single_services=(db web proxy)

@@ -2,7 +2,7 @@
 # The project ~/shop, its user and its client. `db` keeps rows in `data` and has a second volume, `proxy`
 # has only a configuration file, and `web` has no data. They publish the ports 8081, 8082 and 8080.
 #
-# The file of a setting defines these variables and functions, and may replace the hooks below:
+# The file of a setting sources this after its boards. It may replace the hooks below, and defines:
 #
 #   router            the switch's address, at which the registry listens
 #   entry_addresses   the addresses to which the client sends its rows
@@ -12,7 +12,6 @@
 #   deploy_project    deploys version 1, with a standby
 #   check_setting     checks what holds only in this setting
 
-. tests/long/boards/lib/boards.sh
 . tests/long/walk/images.sh
 need_packages dnsmasq:dnsmasq-base
 mkdir -p target/long

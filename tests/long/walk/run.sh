@@ -16,15 +16,14 @@ set -euo pipefail
 . "$(dirname "$0")/../../lib/nodes.sh"
 setting=${1:-}
 [[ $setting = @(home|cloud|site) ]] || die "usage: sudo tests/long/walk/run.sh home|cloud|site [STEP…]"
-. tests/long/walk/project.sh
-. tests/long/walk/checks.sh
-. tests/long/walk/steps.sh
-. tests/long/walk/backups.sh
 case $setting in
 home) . tests/long/walk/home.sh ;;
 cloud) . tests/long/walk/cloud.sh ;;
 site) . tests/long/walk/site.sh ;;
 esac
+. tests/long/walk/checks.sh
+. tests/long/walk/steps.sh
+. tests/long/walk/backups.sh
 isolate "$@"
 shift
 

@@ -4,6 +4,7 @@
 # the nightly backup, nobody types a command.
 
 . tests/long/lib/site.sh
+. tests/long/walk/project.sh
 . tests/long/walk/outages.sh
 . tests/long/walk/uplink.sh
 
