@@ -28,6 +28,8 @@ add_standby="skep compose standby add $interval_option --failover-after ${failov
 
 # No request may fail after this time. A node that shuts down refuses its own clients.
 traffic_checked_from_ms=0 is_traffic_interrupted=true stopping_node=
+# The end of the last outage, if a node has had no replica of `web` since.
+uneven_since=
 
 print_compose_file() {
   cat <<YAML
@@ -158,7 +160,6 @@ deploy_project() {
 
 check_traffic() {
   local failed
-  [ "$state" = running ] || return 0
   if $is_traffic_interrupted; then
     wait_for "requests to succeed again" requests_succeed 8080
     traffic_checked_from_ms=$(now_ms) is_traffic_interrupted=false
@@ -173,6 +174,24 @@ check_traffic() {
 
 is_spread() { [ "$(nodes_of web)" = 'pi1 pi2 pi3' ]; }
 
+wait_until_settled() {
+  WAIT_SECONDS=180 POLL_SECONDS=1 poll is_spread || die "the replicas of web stay on $(nodes_of web)"
+}
+
+# Only an outage may disturb the spread. The walk continues while the leader restores it.
+check_spread() {
+  if is_spread; then
+    uneven_since=
+  elif $is_traffic_interrupted || [ -n "$stopping_node" ]; then
+    uneven_since=$SECONDS
+  elif [ -z "$uneven_since" ]; then
+    die "the step has left the replicas of web on $(nodes_of web)"
+  elif ((SECONDS > uneven_since + 120)); then
+    wait_until_settled
+    uneven_since=
+  fi
+}
+
 check_addresses() {
   local n stored expected
   expected=$(for n in "${nodes[@]}"; do echo "pi$n $(public_address "$n") $(public_address "$n"):2377"; done)
@@ -183,9 +202,8 @@ check_addresses() {
 check_setting() {
   check_addresses
   find_holder
-  if [ "$state" = running ]; then
-    WAIT_SECONDS=180 POLL_SECONDS=1 poll is_spread || die "the replicas of web stay on $(nodes_of web)"
-  fi
+  [ "$state" = running ] || return 0
+  check_spread
   check_traffic
 }
 

@@ -56,6 +56,9 @@ deploy() { chore 'skep compose up -d'; }
 # Prints the directory with the rows of the project `verify`.
 verify_directory() { on "$home" volume inspect --format '{{.Mountpoint}}' verify_data; }
 
+# Waits until the leader has no task left to move.
+wait_until_settled() { :; }
+
 # Undoes what start_cluster has set up, apart from nodes and background jobs.
 stop_setting() { :; }
 

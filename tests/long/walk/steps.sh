@@ -203,6 +203,7 @@ step_power_cut() {
 step_daemon_restart() {
   local signals=(KILL TERM) before ended
   choose_manager
+  wait_until_settled
   before=$(containers)
   kill "-${signals[RANDOM % 2]}" "${swarm_pids[chosen]}"
   wait "${swarm_pids[chosen]}" 2>/dev/null || :
