@@ -70,21 +70,25 @@ check_backup() {
   chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
 }
 
-# What a rehearsal must not change.
+# What a rehearsal must not change. A copy gets its own tag of a built image.
 describe_original() {
   local n
   api_of "$home" /services | jq -c 'map(select(.Spec.Name | startswith("shop_")) | .Spec)'
-  api_of "$home" /skep/volumes | jq -c '[.Volumes[], .Binds[]] | map(select(.Name | test("shop")) | [.Name, .NodeID, .Claimed])'
+  api_of "$home" /skep/volumes | jq -c '[.Volumes[], .Binds[]?] | map(select(.Name | test("shop")) | [.Name, .NodeID, .Claimed])'
   api_of "$home" /skep/standbys | jq -c 'map(.ID)'
   at_home "$home" 'stat -c "%n %i %Y" shop/{compose.yaml,app.conf,Caddyfile}'
   for n in "${nodes[@]}"; do
-    api_of "$n" /images/json | jq -c 'map(select(.RepoTags | length > 0) | [.Id, .RepoTags]) | sort'
+    api_of "$n" /images/json |
+      jq -c 'map([.Id, (.RepoTags[]? | select(test("^(trial|verify)-") | not))] | select(length > 1)) | sort'
   done
 }
 
 copy_serves_backup() {
-  output=$(fetch 8091 state) || output="no response"
-  [ "$output" = "$(expected_state 8081 "$backup_version" "$backup_edit")" ]
+  local port
+  for port in 8080 8081 8082; do
+    output=$(fetch $((port + 10)) state) || output="no response"
+    [ "$output" = "$(expected_state $port "$backup_version" "$backup_edit")" ] || return 1
+  done
 }
 
 # The user starts a copy from the backup beside the original, on other ports.
