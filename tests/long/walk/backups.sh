@@ -38,7 +38,9 @@ try_backup() {
 
 step_backup() {
   local flags=('' --stop --with-images)
-  try_backup "skep compose backup ${flags[RANDOM % 3]} $backup" || die "the backup has failed: $output"
+  local flag=${flags[RANDOM % 3]}
+  [ "$flag" != --stop ] || interrupts_traffic
+  try_backup "skep compose backup $flag $backup" || die "the backup has failed: $output"
 }
 
 # The nightly backup runs after an accident, and must keep the previous one.   usage: refused_backup CAUSE
@@ -115,7 +117,8 @@ step_restore() {
   step_down
   chore "skep compose restore --force $backup"
   expect_backup
-  step_up
+  chore 'skep compose up -d'
+  state=running
   wait_for_round
 }
 
@@ -136,7 +139,7 @@ follow_refusal() {
 step_down_volumes() {
   interrupts_traffic
   chore 'skep compose standby rm --force; skep compose down --volumes'
-  refused_backup uploads
+  refused_backup 'was kept'
   chore 'skep compose up -d'
   wait_for "the start on an empty volume" fetch 8081 state
   refused_backup uploads
