@@ -87,6 +87,20 @@ fn recreated_data_of_every_kind_does_not_replace_the_backup() {
 }
 
 #[test]
+fn the_backup_of_a_project_that_has_lost_everything_leads_to_a_restore() {
+    let site = Site::new(1);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
+    assert_has(&site.fails(BACKUP), &["has not been deployed"]);
+    site.run("compose up -d");
+    site.run("compose exec -T db sh -c 'printf old >/data/rows'");
+    site.run(BACKUP);
+    site.run("compose down --volumes");
+    let refusal = assert_refused(&site, &["was kept", "no services and no data"]);
+    restore_as_printed(&site, &refusal);
+    assert_eq!(site.read("db", "/data/rows"), "old");
+}
+
+#[test]
 fn an_emptied_bind_does_not_replace_the_backup_until_the_user_says_so() {
     let site = database_in_bind("'./data:/data'");
     site.put(PI1, "~/app/data/.settings", "hidden files outlast 'rm -r data/*'");

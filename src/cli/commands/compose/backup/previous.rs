@@ -265,29 +265,52 @@ impl Previous {
         if problems.is_empty() || args.replace {
             return Ok(());
         }
-        let Manifest { project, created, .. } = &self.manifest;
-        let words = |words: &[String]| String::from_iter(words.iter().map(|it| argument(it) + " "));
         let backup = format!("skep compose {}backup {}", words(options), words(&flags_of(args)));
-        let is_named = |options: &[String]| options.iter().any(|option| option == "-p");
-        let name = if is_named(options) { format!("-p {project} ") } else { String::new() };
-        let up_name = if is_named(&self.manifest.options) { "" } else { &name };
         let folder = argument(&target.to_string_lossy());
-        let kept = format!("the backup of {created} in {} was kept: ", target.display());
-        let cause =
-            Problem::join(problems, "; ").prefixed(kept).about(target.display()).single_line();
         let lines = [
             "To save the current data too, use another folder:".to_owned(),
             command_line(&format!("{backup}{}", argument(&other_folder(target).to_string_lossy()))),
-            "To return to that backup, and lose all later changes, run in the project's folder:"
-                .to_owned(),
-            command_line(&format!("skep compose -p {project} down")),
-            command_line(&format!("skep compose {name}restore {folder}")),
-            command_line(&format!("skep compose {up_name}{}up -d", words(&self.manifest.options))),
+            restore_steps(&self.manifest, target, options),
             "If the current data is right, replace that backup for good:".to_owned(),
             command_line(&format!("{backup}--replace {folder}")),
         ];
-        Err(plain(cause.suffixed(&format!(".\n{}", lines.join("\n")))))
+        Err(plain(refusal(&self.manifest, target, Problem::join(problems, "; "), &lines)))
     }
+}
+
+/// The refusal for a project of which the cluster has nothing left, if `target` has its backup.
+pub(super) fn lost_project(name: &str, target: &Path, options: &[String]) -> Option<Problem> {
+    let (_, manifest) = BackupFolder::peek(target).filter(|it| it.1.project == name)?;
+    let cause = Problem::new(format!("the cluster has no services and no data of project {name}"));
+    Some(refusal(&manifest, target, cause, &[restore_steps(&manifest, target, options)]))
+}
+
+fn refusal(manifest: &Manifest, target: &Path, cause: Problem, remedies: &[String]) -> Problem {
+    let kept = format!("the backup of {} in {} was kept: ", manifest.created, target.display());
+    let cause = cause.prefixed(kept).about(target.display()).single_line();
+    cause.suffixed(&format!(".\n{}", remedies.join("\n")))
+}
+
+/// The lines that say how to return to a backup. `options` are those of the deploy.
+fn restore_steps(manifest: &Manifest, target: &Path, options: &[String]) -> String {
+    let project = &manifest.project;
+    let is_named = |options: &[String]| options.iter().any(|option| option == "-p");
+    let name = if is_named(options) { format!("-p {project} ") } else { String::new() };
+    let up_name = if is_named(&manifest.options) { "" } else { &name };
+    let folder = argument(&target.to_string_lossy());
+    [
+        "To return to that backup, and lose all later changes, run in the project's folder:"
+            .to_owned(),
+        command_line(&format!("skep compose -p {project} down")),
+        command_line(&format!("skep compose {name}restore {folder}")),
+        command_line(&format!("skep compose {up_name}{}up -d", words(&manifest.options))),
+    ]
+    .join("\n")
+}
+
+/// Quotes each argument, and puts a space after it.
+fn words(arguments: &[String]) -> String {
+    arguments.iter().map(|it| argument(it) + " ").collect()
 }
 
 /// Says that the previous backup has this data, and the `change` since then.

@@ -19,7 +19,7 @@ use super::content::{Content, bind_sources, saved_service, source_of, targets_of
 use super::earlier::{self, EarlierFolder};
 use super::folder::{BackupFolder, absolute};
 use super::images::Images;
-use super::previous::{Previous, saved_read_only, unfinished_update};
+use super::previous::{Previous, lost_project, saved_read_only, unfinished_update};
 use super::{differences, failed, options, require_local, stop, unclaimed, warn};
 use crate::args::compose_data::Backup as Args;
 use crate::attach::signals;
@@ -65,9 +65,9 @@ struct Plan {
     undeployed: Vec<ServiceSpec>,
     content: Content,
     read_files: Vec<DataName>,
-    /// The manifest without its archives.
     /// How the saved files differ from what was deployed.
     differences: Vec<Problem>,
+    /// The manifest without its archives.
     manifest: Manifest,
 }
 
@@ -151,6 +151,17 @@ fn with_update_choices(problem: Problem, project: &str) -> Problem {
     problem.separated_by(" ").mention("(", command).advise(" lists the choices)")
 }
 
+/// After `down --volumes`, the advice to run `up` would start the project empty.
+fn nothing_to_save(name: &str, target: &Path, stored: &ProjectFiles) -> CliError {
+    let has_files = !stored.files.is_empty();
+    let lost = has_files.then(|| lost_project(name, target, &stored.options)).flatten();
+    plain(lost.unwrap_or_else(|| {
+        Problem::new(format!("project {name} has not been deployed from a folder"))
+            .mention("run", "skep compose up -d")
+            .advise(" first")
+    }))
+}
+
 impl Plan {
     /// `target` is the folder of the backup.
     fn new(
@@ -181,11 +192,7 @@ impl Plan {
         let removed = cluster::removed_services(&ctx.client, name)?;
         specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
         if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
-            return Err(plain(
-                Problem::new(format!("project {name} has not been deployed from a folder"))
-                    .mention("run", "skep compose up -d")
-                    .advise(" first"),
-            ));
+            return Err(nothing_to_save(name, target, &stored));
         }
         project_files::check_folder(name, &stored, &state, "", ctx)?;
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
