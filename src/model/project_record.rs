@@ -163,6 +163,15 @@ impl ProjectRecord {
         self.folders.push(folder);
     }
 
+    /// Treats a known folder as if it had made the last deploy, so that it may deploy older files.
+    pub fn mark_folder_current(&mut self, node: Option<NodeId>, path: &str) {
+        let Some(checksum) = self.folders.last().map(|last| last.checksum) else { return };
+        if let Some(folder) = self.folders.iter_mut().find(|it| it.node == node && it.path == path)
+        {
+            folder.checksum = checksum;
+        }
+    }
+
     /// The payload of the store resource.
     ///
     /// # Errors

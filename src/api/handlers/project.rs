@@ -83,6 +83,7 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
             record.history.stopped_by_backup.clone_from(stopped);
         }
         record.history.is_restored |= !restored.is_empty();
+        record.mark_folder_current(view.node, &change.restored_folder);
         let ProjectChange { home, forget_standby, pending_standbys, restoring, .. } =
             change.clone();
         record.home = home.unwrap_or_else(|| record.home.clone());

@@ -105,9 +105,8 @@ fn a_renamed_folder_does_not_start_empty_silently() {
     assert_eq!(site.problems(), "");
 }
 
-#[test]
-fn an_outdated_folder_does_not_replace_newer_files() {
-    let mut site = deployed(&[DB]);
+/// Deploys a further service from a checkout on pi2, and returns to pi1.
+fn deploy_from_other_folder(site: &mut Site) {
     site.run("node promote pi2");
     site.manager = PI2;
     site.node()
@@ -115,6 +114,23 @@ fn an_outdated_folder_does_not_replace_newer_files() {
     site.compose_file(&[DB, "web: image: plain"]);
     site.run("compose up -d");
     site.manager = PI1;
+}
+
+#[test]
+fn a_restored_folder_is_not_outdated() {
+    let mut site = deployed(&[DB]);
+    site.run("compose backup ../backup");
+    deploy_from_other_folder(&mut site);
+    site.run("compose down --remove-orphans");
+    site.run("compose restore ../backup");
+    site.run("compose up -d");
+    assert_eq!(site.read("db", "/data/rows"), "live");
+}
+
+#[test]
+fn an_outdated_folder_does_not_replace_newer_files() {
+    let mut site = deployed(&[DB]);
+    deploy_from_other_folder(&mut site);
     let refusal = site.fails("compose up -d");
     assert_has(&refusal, &["this folder is outdated", "on pi2", "--trust-folder"]);
     site.fails("compose backup ../backup");
