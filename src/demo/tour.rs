@@ -212,11 +212,19 @@ impl Tour<'_> {
         self.run(1, &["node", "ls"])?;
         self.run(1, &["service", "ps", "--filter", "desired-state=running", "website"])?;
         self.promote_standby()?;
-        print("\n# Reconnect pi-3. No replica runs twice.\n")?;
+        print("\n# Reconnect pi-3. It stops the replicas that other nodes have replaced.\n")?;
         self.hosts.set_connected(3, true)?;
         self.wait_until("pi-3 is ready", || {
             Ok(self.count_nodes("Ready")? == usize::from(HOST_COUNT))
         })?;
+        // Its containers have kept running, and count until it has stopped them.
+        self.wait_until("pi-3 has stopped its replicas", || {
+            let counts = self.capture(1, &["service", "ls", "--format", "{{.Replicas}}"])?;
+            Ok(counts
+                .lines()
+                .all(|it| it.split_once('/').is_some_and(|(running, desired)| running == desired)))
+        })?;
+        print("(no replica runs twice any more)\n")?;
         self.run(1, &["service", "ls"])
     }
 

@@ -14,6 +14,15 @@ fn demo(name: &str, clean: bool) -> (bool, String, String) {
     (output.status.success(), text(&output.stdout), text(&output.stderr))
 }
 
+/// The names and replica counts in the first `service ls` after the lost node has returned.
+fn replicas_after_reconnect(stdout: &str) -> Vec<(&str, &str)> {
+    let (_, rest) = stdout.split_once("# Reconnect pi-3.").expect(stdout);
+    let (_, table) = rest.split_once("skep service ls\n").expect(stdout);
+    let rows = table.lines().skip(1).take_while(|line| !line.is_empty());
+    let cells = rows.map(|row| Vec::from_iter(row.split_whitespace()));
+    cells.map(|cells| (cells[1], cells[3])).collect()
+}
+
 /// Removes the demo however the test ends.
 struct CleanupGuard(String);
 
@@ -45,6 +54,7 @@ fn demo_completes_and_cleans_up() {
     ] {
         assert!(stdout.contains(part), "{part} is missing in:\n{stdout}");
     }
+    assert_eq!(replicas_after_reconnect(&stdout), [("db", "1/1"), ("website", "5/5")], "{stdout}");
     let (rerun_succeeded, _, error) = demo(&name, false);
     assert!(!rerun_succeeded && error.contains("already exists"), "{error}");
     // `ip netns add` makes this mount when it first runs on a machine.
