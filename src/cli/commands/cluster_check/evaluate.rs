@@ -1,5 +1,7 @@
 //! Turns the nodes' results into findings. No I/O.
 
+use std::cmp::Ordering;
+
 use skep_base::duration::format_duration;
 use skep_base::units::human_size_3;
 use skep_model::engine::diagnosis::{
@@ -237,10 +239,19 @@ fn upgrade() -> Problem {
         .advise(" with the newest release.")
 }
 
+/// Compares the numbers by value, and puts a prerelease such as `1.0.0-rc1` before its release.
+fn compare_versions(a: &str, b: &str) -> Ordering {
+    let [(a, a_suffix), (b, b_suffix)] = [a, b].map(|it| it.split_once('-').unwrap_or((it, "")));
+    natural_cmp(a, b)
+        .then(a_suffix.is_empty().cmp(&b_suffix.is_empty()))
+        .then_with(|| natural_cmp(a_suffix, b_suffix))
+}
+
 fn versions(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedNode]) {
     // A node that has just joined has not reported its version yet.
     let live = || nodes.iter().filter(|it| !is_unreachable(it) && !it.member.version.is_empty());
-    let Some(newest) = live().map(|it| &it.member.version).max_by(|a, b| natural_cmp(a, b)) else {
+    let Some(newest) = live().map(|it| &it.member.version).max_by(|a, b| compare_versions(a, b))
+    else {
         return;
     };
     for node in live().filter(|node| node.member.version != *newest) {

@@ -253,6 +253,11 @@ fn nodes_without_results_and_versions() {
             |it| it.cluster.service_warnings = vec!["held: run 'skep service rm a'".into()],
             &["services FAILED held"],
         ),
+        (
+            3,
+            |it| it.nodes[1].member.version = "0.10.0-rc1".to_owned(),
+            &["versions FAILED n1: version 0.10.0-rc1, while other nodes have 0.10.0"],
+        ),
         (3, |it| it.cluster.feature_level = 5, &["versions warning the cluster is at feature"]),
     ]);
 }

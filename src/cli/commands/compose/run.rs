@@ -116,12 +116,25 @@ fn free_name(service: &str, taken: &[&String]) -> String {
 
 /// A node of release 0.7.0 or earlier would run the program without its input and output.
 fn avoid_old_nodes(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
-    let is_old = |node: &Node| {
-        let mut numbers = node.description.engine.engine_version.split('.').map(str::parse::<u32>);
-        matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..8))))
-    };
+    let is_old = |node: &Node| lacks_attach(&node.description.engine.engine_version);
     let old = client.get::<Vec<Node>>("/nodes")?.into_iter().filter(is_old);
     let placement = spec.task_template.placement.get_or_insert_default();
     placement.constraints.extend(old.map(|node| format!("node.id!={}", node.id)));
     Ok(())
+}
+
+fn lacks_attach(version: &str) -> bool {
+    let mut numbers = version.split('.').map(str::parse::<u32>);
+    matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..8))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_compare_by_their_numbers() {
+        let versions = ["0.1.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "1.0.0"];
+        assert_eq!(versions.map(lacks_attach), [true, true, false, false, false, false]);
+    }
 }
