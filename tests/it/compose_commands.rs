@@ -48,6 +48,21 @@ volumes: {data: }",
 }
 
 #[test]
+fn a_dry_run_warns_of_a_device_that_no_node_has() {
+    let node = Node::swarm();
+    let project = Project::new(
+        &node,
+        "
+  present: {<<: *box, devices: [/dev/null]}
+  absent: {<<: *box, devices: [/dev/unplugged]}",
+    );
+    let errors = project.exits(0, "up --dry-run").err;
+    let warnings = Vec::from_iter(errors.lines().filter(|line| line.starts_with("WARNING")));
+    let expected = "services.absent: no node has the device /dev/unplugged";
+    assert!(matches!(warnings[..], [only] if only.contains(expected)), "{errors}");
+}
+
+#[test]
 fn hooks_run_around_each_start_and_stop() {
     let node = Node::swarm();
     let project = Project::new(

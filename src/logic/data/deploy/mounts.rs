@@ -1,4 +1,4 @@
-//! Reports mounts that will not have the data that the user expects.
+//! Reports mounts that will not have the data that the user expects, and missing devices.
 
 use skep_model::data_name::DataName;
 use skep_model::host_path::{is_file_name, may_hold_data};
@@ -7,6 +7,7 @@ use skep_model::volume_copy::LEVEL;
 
 use super::Planner;
 use super::service::{Planned, Source};
+use crate::scheduler::has_devices;
 
 impl Planner<'_> {
     pub(super) fn check_mounts(&self, service: &Planned<'_>) {
@@ -18,6 +19,7 @@ impl Planner<'_> {
             );
             return service.warn(text.into());
         }
+        self.check_devices(service);
         service.new.volumes().iter().for_each(|name| self.check_volume(service, name));
         for source @ Source { name, target, mount } in &service.new.sources() {
             if name.is_bind() {
@@ -36,6 +38,22 @@ impl Planner<'_> {
                 );
             }
         }
+    }
+
+    fn check_devices(&self, service: &Planned<'_>) {
+        let (store, task) = (self.catalog.store, &service.new.service.spec.task);
+        let mut nodes = service.eligible.iter().filter_map(|id| store.node(*id));
+        if nodes.any(|node| has_devices(node, task)) {
+            return;
+        }
+        let paths = Vec::from_iter(task.container.devices.iter().map(|it| &*it.path_on_host));
+        let devices = match paths[..] {
+            [path] => format!("the device {path}"),
+            _ => format!("all of the devices {}", paths.join(", ")),
+        };
+        let is_constrained = service.eligible.len() < store.nodes().count();
+        let nodes = if is_constrained { "node that satisfies the constraints" } else { "node" };
+        service.warn(format!("no {nodes} has {devices}, so the service will wait").into());
     }
 
     /// A node creates an empty volume if it lacks one.

@@ -208,6 +208,9 @@ fn changes_that_endanger_data_are_refused() {
 fn second_writers_renames_and_doubtful_mounts_are_reported() {
     let image = "runs n2 a, image a_data_1 n2 a, content a_data_1 n2, prune";
     for (file, facts, message) in [
+        // Only n3 has the device.
+        ("a stick", "", ""),
+        ("a stick only:n2", "", "W satisfies the constraints has the device /dev/stick"),
         // A second writer.
         ("b v", "runs n2 a v", "E service a is not in the file, but still writes to volume \"v\""),
         ("b /s/t", "runs n2 a /s", "E still writes to bind source \"/s/t\""),
