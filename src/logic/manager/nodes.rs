@@ -9,6 +9,7 @@ use skep_model::entry::{Change, Precondition};
 use skep_model::load::{DiskState, NodeLoad};
 use skep_model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
 use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::problem::Problem;
 use skep_model::resource::Resource;
 use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
 use skep_model::task::{Task, TaskState};
@@ -52,6 +53,20 @@ impl Manager {
         Ok(None)
     }
 
+    /// A promoted node counts towards the quorum only once it has caught up with the log.
+    fn explain_loss_of_quorum(&self) -> Problem {
+        let (problem, voters) = (Problem::new(LOSS_OF_QUORUM), &self.raft.members().voters);
+        let Some(joining) = self.leader.planned.managers().find(|it| !voters.contains(&it.id))
+        else {
+            return problem;
+        };
+        let name = joining.display_name();
+        problem
+            .separated_by(". ")
+            .mention(format!("Node {name} is still becoming a manager. Wait until"), "skep node ls")
+            .advise(" shows it as Reachable, and try again.")
+    }
+
     /// Replaces a node's spec.
     pub(super) fn update_node(
         &mut self,
@@ -69,7 +84,7 @@ impl Manager {
                 return Err(CommandError::Precondition(LAST_MANAGER.into()));
             }
             if !self.has_quorum_without(request.now, id) {
-                return Err(CommandError::Precondition(LOSS_OF_QUORUM.into()));
+                return Err(CommandError::Precondition(self.explain_loss_of_quorum()));
             }
         }
         let is_promotion = old.spec.role == Role::Worker && spec.role == Role::Manager;

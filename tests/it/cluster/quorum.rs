@@ -8,6 +8,26 @@ use super::{Cluster, address, task_nodes};
 use crate::node::SKEP;
 
 #[test]
+fn a_demotion_that_needs_a_promoted_node_says_to_wait_for_it() {
+    let mut cluster = Cluster::swarm(&["worker"]);
+    let [old, new] = [0, 1].map(|n| cluster.id(n));
+    // The promotion cannot complete without the node's daemon.
+    cluster.nodes[1].kill_daemon();
+    cluster.nodes[0].ok(&["node", "promote", &new]);
+    let refusal = cluster.nodes[0].fails(&["node", "demote", &old]).err;
+    let advice = "is still becoming a manager. Wait until 'skep node ls' shows it as Reachable";
+    assert!(refusal.contains("loss of quorum") && refusal.contains(advice), "{refusal}");
+
+    cluster.nodes[1].start_daemon();
+    let manager = &cluster.nodes[0];
+    manager.wait("the promotion", || {
+        let states = manager.ok(&["node", "ls", "--format", "{{.ManagerStatus}}"]);
+        states.contains("Reachable").then_some(())
+    });
+    manager.ok(&["node", "demote", &old]);
+}
+
+#[test]
 fn commands_cannot_break_quorum() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     let [first, second, _] = &cluster.nodes[..] else { panic!("three nodes") };
