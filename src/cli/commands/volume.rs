@@ -1,6 +1,7 @@
 //! The `volume` subcommands.
 
 use skep_base::units::human_size;
+use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::system::Info;
@@ -87,7 +88,14 @@ fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {
 
 fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let get = |name: &str| {
-        let text = ctx.client.get_text(&format!("/volumes/{}", encode(name)))?;
+        let path = super::standby::normalize(name);
+        let text = match path.is_bind() {
+            true => inspect_bind(&path, &ctx.client)?,
+            false => ctx
+                .client
+                .get_text(&format!("/volumes/{}", encode(name)))
+                .map_err(|error| suggest_bind(error, &path, &ctx.client))?,
+        };
         let volume: Volume = json::decode(&text)?;
         if let Some(node) = volume.status.get(STATUS_NODE) {
             error_line(&format!("Volume {name} and its mount point are on {node}."))?;
@@ -97,6 +105,39 @@ fn inspect(args: &Inspect, ctx: &mut Context) -> Result<(), CliError> {
     let (text, errors) = format::inspect_all("Volume", &args.volumes, args.format.as_deref(), get)?;
     ctx.print(&text)?;
     format::report_errors(ctx, &errors)
+}
+
+/// The volumes of all nodes. A worker, and a manager without a quorum, have no such list.
+fn cluster_volumes(client: &Client) -> Result<ClusterVolumeList, CliError> {
+    client.get_within("/skep/volumes", LOOKUP_TIMEOUT_SECS)
+}
+
+/// Adds the spelling `./NAME` to the error for a missing volume, if services use that path.
+fn suggest_bind(error: CliError, name: &DataName, client: &Client) -> CliError {
+    let listed = error.is_not_found().then(|| cluster_volumes(client).ok()).flatten();
+    if listed.is_none_or(|listed| super::binds::check_not_meant(name, &listed).is_ok()) {
+        return error;
+    }
+    error.with_suffix(&format!(": write ./{name} for the bind source in this directory"))
+}
+
+/// A bind source in the form of a volume, on the node on which services use it.
+fn inspect_bind(path: &DataName, client: &Client) -> Result<String, CliError> {
+    let mut binds = cluster_volumes(client)?.binds.into_iter();
+    let Some(bind) = binds.find(|bind| bind.name == *path && bind.claimed) else {
+        let problem = Problem::new(format!("no service stores data in {path}"))
+            .run("see", "skep volume ls --binds");
+        return Err(CliError::Daemon { status: 404, code: <_>::default(), problem });
+    };
+    let volume = Volume {
+        name: path.to_string(),
+        driver: "local".to_owned(),
+        mountpoint: path.to_string(),
+        scope: "local".to_owned(),
+        status: [(STATUS_NODE.to_owned(), bind.node_label())].into(),
+        ..Volume::default()
+    };
+    serde_json::to_string(&volume).map_err(CliError::BadJson)
 }
 
 fn list(args: &Ls, ctx: &mut Context) -> Result<(), CliError> {

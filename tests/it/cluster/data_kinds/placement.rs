@@ -45,9 +45,19 @@ fn configuration_follows_a_moved_service() {
     );
 
     site.put(PI1, "~/app/app.conf", "edited before the move");
-    for typo in ["volume move data pi1", "volume standby add data", "volume release data"] {
+    for typo in [
+        "volume move data pi1",
+        "volume standby add data",
+        "volume release data",
+        "volume inspect data",
+    ] {
         assert!(site.fails(typo).contains("write ./data"), "{typo}");
     }
+    assert!(!site.fails("volume inspect other").contains("write ./"));
+    assert!(site.fails("volume inspect ./other").contains("no service stores data in"));
+    let inspected =
+        site.run("volume inspect --format '{{.Mountpoint}} {{.Status.Node}}' ./data").out;
+    assert_eq!(inspected, site.expand("~/app/data pi2\n"));
     site.run("volume move ./data pi1");
     assert_eq!(site.read("db", "/app.conf"), "edited before the move");
 }
