@@ -2,14 +2,15 @@
 //!
 //! The target makes the same comparison when it publishes the copy.
 
-use skep_base::escape;
 use skep_model::data_name::DataName;
 use skep_model::edits::{self, Edits};
 use skep_model::engine::project::ProjectGroup;
+use skep_model::problem::Problem;
 
 use crate::client::Client;
 use crate::deploy::apply::bind_copy::BindCopy;
 use crate::error::CliError;
+use crate::message::with_own_names;
 
 /// One line for each kind of difference in the bind `path`, to which no service writes.
 pub(super) fn describe(
@@ -50,7 +51,8 @@ pub(super) fn describe(
             }
         }
     }
-    Ok(lines.iter().map(|line| escape::single_line(line).into_owned()).collect())
+    let problems = lines.into_iter().map(|line| Problem::new(line).about(path).single_line());
+    Ok(problems.map(|problem| with_own_names(&problem)).collect())
 }
 
 /// Records the configuration that a switchover is about to copy as the baseline of its node. The

@@ -31,7 +31,7 @@ use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::{key_of, mounts};
 use crate::deploy::wait::new_tasks::{NewTasks, Restart};
 use crate::error::{CliError, plain};
-use crate::message::{own_name, with_own_names};
+use crate::message::{Names, own_name, with_own_names};
 use crate::node_warnings::cannot_write;
 use crate::output::architecture;
 use crate::poll::Poller;
@@ -48,6 +48,7 @@ struct Target {
 }
 
 pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    use_service_keys(project);
     let client = project.client(&ctx.client).supported()?;
     let node = resolve_node(&ctx.client, args.node.as_deref().unwrap_or("self"))?;
     let Node { id, description, .. } = ctx.client.get(&format!("/nodes/{}", encode(&node)))?;
@@ -89,7 +90,7 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
         let data = describe_data(&groups, &standbys, &state, to, &ctx.client)
             .map_err(|error| refusal(error.problem()))?;
         let services = describe_services(project, &groups, &restarted, to);
-        let staying = staying.iter().map(Problem::to_string);
+        let staying = staying.iter().map(with_own_names);
         lines.extend(data.into_iter().chain(services).chain(staying).map(|it| format!("  {it}")));
         let sources = BTreeSet::from_iter(groups.iter().map(|it| &it.node_id));
         lines
@@ -107,6 +108,15 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
     move_followers(project, &followers, to, ctx)?;
     client.change(&ProjectChange { home: Some(to.name.clone()), ..<_>::default() })?;
     ctx.print_line(&format!("Project {name} is on {}", to.name))
+}
+
+/// Without a file too, the later messages call the services what the plan calls them.
+fn use_service_keys(project: &Deployed) {
+    let specs = project.services.iter().map(|service| &service.spec);
+    let keys = specs.map(|spec| (spec.name.clone(), key_of(spec).to_owned())).collect();
+    if project.file.is_none() {
+        Names { keys, directory: None }.install();
+    }
 }
 
 fn describe_obstacle(group: &ProjectGroup) -> Problem {
@@ -184,17 +194,18 @@ fn describe_data(
         let (from, is_written) =
             (&group.node_name, name.is_bind() && !group.read_only.contains(name));
         let is_folder = state.folders.iter().any(|folder| *name == *folder.path);
+        let shown = own_name(name);
         lines.push(match standby {
-            Some(it) if it.excluded.contains(name) => format!("WARNING: {name} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
-            Some(_) if is_read_only => format!("{name} switches to its standby. The old files stay on {from}, which cannot write."),
-            Some(_) if is_written && is_folder => format!("{name} switches to its standby. The folder stays on {from}, with outdated data."),
-            Some(_) if is_written => format!("{name} switches to its standby. Its files on {from} become the new standby."),
-            Some(_) => format!("{name} switches from {from} to its standby."),
+            Some(it) if it.excluded.contains(name) => format!("WARNING: {shown} stays on {from}, because the standby leaves it out. Services get what {host} has there."),
+            Some(_) if is_read_only => format!("{shown} switches to its standby. The old files stay on {from}, which cannot write."),
+            Some(_) if is_written && is_folder => format!("{shown} switches to its standby. The folder stays on {from}, with outdated data."),
+            Some(_) if is_written => format!("{shown} switches to its standby. Its files on {from} become the new standby."),
+            Some(_) => format!("{shown} switches from {from} to its standby."),
             None if !name.is_bind() && status.has_content => return Err(plain(other_volume(name, host))),
-            None if is_read_only => format!("{name} ({}) is copied. The old files stay on {from}, which cannot write.", human_size_3(*bytes)),
-            None if is_written && is_folder => format!("{name} ({}) is copied. The folder stays on {from}, with outdated data.", human_size_3(*bytes)),
-            None if is_written => format!("{name} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
-            None => format!("{name} ({}) is copied from {from}.", human_size_3(*bytes)),
+            None if is_read_only => format!("{shown} ({}) is copied. The old files stay on {from}, which cannot write.", human_size_3(*bytes)),
+            None if is_written && is_folder => format!("{shown} ({}) is copied. The folder stays on {from}, with outdated data.", human_size_3(*bytes)),
+            None if is_written => format!("{shown} ({}) is copied, and renamed to NAME.replaced-DATE-N on {from}.", human_size_3(*bytes)),
+            None => format!("{shown} ({}) is copied from {from}.", human_size_3(*bytes)),
         });
         if !name.is_bind()
             || !status.has_content
@@ -204,7 +215,7 @@ fn describe_data(
         }
         if is_written {
             lines.push(format!(
-                "The files that {host} has in {name} are renamed to NAME.replaced-DATE-N."
+                "The files that {host} has in {shown} are renamed to NAME.replaced-DATE-N."
             ));
         } else {
             lines.extend(move_edits::describe(name, group, client, &to.client, host)?);

@@ -138,8 +138,9 @@ fn a_project_starts_together_and_moves_as_a_whole() {
     let question = site.run("compose move pi2").out;
     assert_has(
         &question,
-        &["renamed to NAME.replaced", "app_logs stays on pi1", "service gateway may stop working"],
+        &["renamed to NAME.replaced", "  logs stays on pi1", "service gateway may stop working"],
     );
+    assert_has(&question, &["  data (", "  ./data ("]);
     site.assert_all_serve(PI2, "first");
     ["web", "gateway"].iter().for_each(|it| site.wait_on(it, PI2));
     let ids = site.run("compose ps -q").out;
@@ -203,4 +204,14 @@ fn a_tool_that_mounts_the_parent_folder_joins_no_projects() {
     site.node().wait("all on pi1", || (nodes(&site) == [true; 3]).then_some(()));
     assert!(site.path(PI1, "~/stacks/a/data/row").exists());
     assert_eq!(site.problems(), "");
+}
+
+#[test]
+fn a_move_without_the_file_has_one_name_for_each_service() {
+    let site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['./data:/data']"]);
+    site.run("compose up -d");
+    let moved = site.run("compose -p app move pi2");
+    assert_has(&moved.out, &["new containers: db."]);
+    assert_has(&moved.err, &["with service db\n"]);
 }
