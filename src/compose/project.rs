@@ -89,8 +89,6 @@ pub struct Project {
     pub skipped: BTreeSet<String>,
     /// The env, label, secret and config files that the command does not need.
     pub unread_files: Vec<PathBuf>,
-    /// The variables that the files use without a value or a default.
-    pub unset_variables: BTreeSet<String>,
 }
 
 impl Project {

@@ -50,6 +50,8 @@ pub(crate) struct LoadOptions {
     pub skip_consistency: bool,
     /// Of the environment, only [`LOGIN_VARIABLES`] and `COMPOSE_*` count.
     pub skip_shell_variables: bool,
+    /// A variable without a value or a default is an error.
+    pub needs_all_variables: bool,
     /// The command does not select the dependencies of `services`.
     pub skip_dependencies: bool,
     pub need: Need,
@@ -165,6 +167,7 @@ pub(crate) fn load_silently(
         skip_consistency: options.skip_consistency,
         skip_dependencies: options.skip_dependencies,
         need: options.need,
+        needs_all_variables: options.needs_all_variables,
         is_from_flags: options.document.is_some(),
     };
     Ok(loader::load(&options, host))

@@ -121,13 +121,7 @@ impl<'a> Builder<'a> {
         let at = (&location, self.path.as_str());
         let Some(result) = interpolate(text, &lookup, at, self.session) else { return text.into() };
         for name in result.unset {
-            if self.session.unset_variables.insert(name.to_owned()) {
-                let message = format!(
-                    "variable {name} is not set and is replaced by an empty string; set it in the \
-                     environment or in .env, or write $$ for a literal $"
-                );
-                self.session.warning(&location, self.path.as_str(), message);
-            }
+            self.session.report_unset(&location, self.path.as_str(), name);
         }
         Value::String(result.text)
     }

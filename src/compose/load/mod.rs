@@ -90,13 +90,15 @@ pub struct Options {
     /// The command does not select the dependencies of `services`.
     pub skip_dependencies: bool,
     pub need: Need,
+    /// A variable without a value or a default is an error, as in a folder whose copy may be partial.
+    pub needs_all_variables: bool,
     /// `standard_input` was made from a command's flags, and no `.env` applies to it.
     pub is_from_flags: bool,
 }
 
 /// Loads a project. It is `None` exactly if the diagnostics contain an error.
 pub fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnostics) {
-    let mut session = Session::new(options.skip_interpolation);
+    let mut session = Session::new(options.skip_interpolation, options.needs_all_variables);
     let mut reader = Reader::new(files, &options.working_directory);
     let project = load_project(options, &mut reader, &mut session);
     let diagnostics = session.into_diagnostics();
@@ -168,7 +170,6 @@ fn load_project(
         inactive,
         skipped,
         unread_files,
-        unset_variables: std::mem::take(&mut session.unset_variables),
     })
 }
 

@@ -57,19 +57,40 @@ impl Size {
 #[derive(Debug, Default)]
 pub(super) struct Session {
     pub(super) skip_interpolation: bool,
+    needs_all_variables: bool,
     /// Whether a file or an extended service is missing from the result. Checks of the whole project
     /// would then only report consequences of that.
     pub(super) is_incomplete: bool,
-    /// The unset variables for which a warning exists.
-    pub(super) unset_variables: BTreeSet<String>,
+    /// The unset variables for which a diagnostic exists.
+    unset_variables: BTreeSet<String>,
     pub(super) diagnostics: Diagnostics,
     size: Size,
     is_stopped: bool,
 }
 
 impl Session {
-    pub(super) fn new(skip_interpolation: bool) -> Self {
-        Self { skip_interpolation, ..Self::default() }
+    pub(super) fn new(skip_interpolation: bool, needs_all_variables: bool) -> Self {
+        Self { skip_interpolation, needs_all_variables, ..Self::default() }
+    }
+
+    /// Reports the first use of a variable that has neither a value nor a default.
+    pub(super) fn report_unset(&mut self, location: &Location, key: &str, name: &str) {
+        if !self.unset_variables.insert(name.to_owned()) {
+            return;
+        }
+        if self.needs_all_variables {
+            let message = format!(
+                "the folder has no value for the variable {name}: set it in .env, write ${{{name}-}} \
+                 for an empty default, or finish copying the folder"
+            );
+            self.error(location, key, message);
+        } else {
+            let message = format!(
+                "variable {name} is not set and is replaced by an empty string; set it in the \
+                 environment or in .env, or write $$ for a literal $"
+            );
+            self.warning(location, key, message);
+        }
     }
 
     pub(super) fn error(&mut self, location: &Location, key: &str, message: impl Into<Problem>) {

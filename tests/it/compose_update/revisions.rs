@@ -189,7 +189,8 @@ fn a_damaged_folder_changes_nothing() {
     let with_content = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>, text: &str| {
         let (path, whole) = (next.0.join(name), fs::read(next.0.join(name)).unwrap());
         fs::write(&path, change(&whole)).unwrap();
-        next.apply(&node, &[QUICK], 1, text);
+        let output = next.apply(&node, &[QUICK], 1, text);
+        assert!(!output.contains("is replaced by an empty string"), "{output}");
         fs::write(&path, whole).unwrap();
     };
     let replace = |old: &'static str, new: &'static str| {
@@ -260,7 +261,8 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
     assert_runs(node, 1);
 
     with_migration(node, 3, "exit 1").apply(node, &[QUICK], 1, "Revision 3 is unfinished");
-    first.apply(node, &[QUICK, RESTORING], 1, "Revision 3 is unfinished");
+    let choices = first.apply(node, &[QUICK, RESTORING], 1, "Revision 3 is unfinished");
+    assert!(choices.contains("--restore-data --retry"), "{choices}");
     assert_eq!(revision(node), "1 (3 unfinished)");
     assert!(node.fails(&["compose", "-p", "shop", "update"]).err.contains("is unfinished"));
     let last = with_migration(node, 4, "exit 1").apply(node, &[QUICK, RESTORING], 1, "unfinished");
@@ -279,7 +281,11 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
 fn restore_data_never_migrates_the_only_copy() {
     let node = Node::swarm();
     with_migration(&node, 1, "").with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
-    with_migration(&node, 2, "exit 1").apply(&node, &[QUICK], 1, "has no restore point");
+    let broken = with_migration(&node, 2, "exit 1");
+    broken.apply(&node, &[QUICK], 1, "has no restore point");
+    let choices = broken.apply(&node, &[QUICK, RESTORING], 1, "a retry cannot use --restore-data");
+    let retry = choices.lines().find(|line| line.ends_with("--retry")).expect(&choices);
+    assert!(!retry.contains(RESTORING), "{choices}");
     let next = with_migration(&node, 3, "");
     next.apply(&node, &[QUICK, RESTORING], 1, "needs a current standby");
     next.apply(&node, &[QUICK], 0, "runs revision 3");

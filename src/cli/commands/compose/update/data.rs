@@ -47,6 +47,18 @@ pub(super) fn written(
     })
 }
 
+/// Data that one of the services can change, and that no standby copies or excludes.
+pub(super) fn without_standby(
+    client: &Client,
+    specs: &[&ServiceSpec],
+) -> Result<Option<DataName>, CliError> {
+    let all = crate::client::standbys::fetch(client)?;
+    let is_known = |name: &DataName| {
+        all.iter().any(|it| it.covers(name) || it.excluded.iter().any(|outer| outer.contains(name)))
+    };
+    Ok(written(client, specs)?.into_values().flatten().find(|name| !is_known(name)))
+}
+
 /// Chooses a current standby for each of `data` that no standby excludes. It prefers those in
 /// `points`, even if they have fallen behind since.
 pub(super) fn standbys(

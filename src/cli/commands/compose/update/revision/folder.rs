@@ -61,7 +61,12 @@ impl Folder {
             directory.map_err(|source| CliError::File { path: path.to_owned(), source })?;
         let working_directory = Some(directory.clone());
         // A timer and a login shell must get the same result.
-        let options = LoadOptions { working_directory, skip_shell_variables: true, ..options };
+        let options = LoadOptions {
+            working_directory,
+            skip_shell_variables: true,
+            needs_all_variables: true,
+            ..options
+        };
         let image_files = image_files(&directory)?;
         let (project, stack) = load_stack(&options)?;
         let refuse = |cause: &str, remedy: &str| {
@@ -73,10 +78,6 @@ impl Folder {
         }
         if project.is_named_after_directory {
             return Err(refuse("has no project name", "add 'name: NAME' to its Compose file"));
-        }
-        if let Some(name) = project.unset_variables.first() {
-            let remedy = format!("set it in .env, write ${{{name}-}} for an empty default");
-            return Err(refuse(&format!("has no value for the variable {name}"), &remedy));
         }
         let files = project_files::collect(&project, &options, client);
         let revision = revision::of_folder(&stack, &files)?.ok_or_else(|| {

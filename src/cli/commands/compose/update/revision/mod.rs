@@ -34,7 +34,7 @@ use self::action::{Action, Journal, Situation, Verdict};
 use self::claim::{Claim, Owner};
 use self::folder::Folder;
 use self::steps::{Outcome, Steps};
-use super::{fetch, is_unfinished, monitor};
+use super::{data, fetch, is_unfinished, monitor};
 use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
 use crate::client::Client;
@@ -230,16 +230,16 @@ impl<'a> Run<'a> {
         let from = folder
             .filter(is_meant)
             .map_or_else(|| "DIR".to_owned(), |it| argument(&it.files.directory));
-        let flag = if self.steps.args.restore_data { " --restore-data" } else { "" };
-        let retry = format!("skep compose update --from {from}{flag} --retry");
         let problem = match (verdict, self.outcome) {
-            (Verdict::Unfinished, _) => self.choices(revisions, &retry, ctx)?,
+            (Verdict::Unfinished, _) => {
+                self.choices(revisions, &self.retry_command(&from, ctx)?, ctx)?
+            }
             (_, Some(Outcome::Works)) => {
                 return ctx.print_line(&format!("Project {project} runs {current}"));
             }
             (Verdict::Failed, _) | (_, Some(Outcome::Failed)) => {
                 Problem::new(format!("revision {wanted} has failed, and {project} runs {current}"))
-                    .run("send a newer one, or run", retry)
+                    .run("send a newer one, or run", self.retry_command(&from, ctx)?)
             }
             (_, Some(Outcome::Disturbed)) => Problem::new(format!(
                 "revision {wanted} was not applied, and does not count as failed"
@@ -267,6 +267,31 @@ impl<'a> Run<'a> {
             return Err(CliError::Status(INTERRUPTED));
         }
         Err(plain(problem))
+    }
+
+    /// The command that tries the revision in the folder `from` again. It keeps `--restore-data`
+    /// unless that would fail for lack of a standby.
+    fn retry_command(&self, from: &str, ctx: &mut Context) -> Result<String, CliError> {
+        let command = |flag: &str| format!("skep compose update --from {from}{flag} --retry");
+        if !self.steps.args.restore_data {
+            return Ok(command(""));
+        }
+        // This run's own attempt has found the standbys that it needs.
+        if self.outcome.is_some() {
+            return Ok(command(" --restore-data"));
+        }
+        let mut services = fetch(self.steps.project, ctx)?.services;
+        if services.iter().any(is_marked) {
+            services.retain(is_marked);
+        }
+        let specs = Vec::from_iter(services.iter().map(|service| &service.spec));
+        let Some(name) = data::without_standby(&ctx.client, &specs)? else {
+            return Ok(command(" --restore-data"));
+        };
+        let cause =
+            format!("{} has no standby, so a retry cannot use --restore-data", name.describe());
+        ctx.warn(&Problem::new(cause).about(name))?;
+        Ok(command(""))
     }
 
     /// The commands that end a revision which this run cannot roll back.
