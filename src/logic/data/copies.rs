@@ -290,7 +290,7 @@ fn newer_copy<'a>(
     let (host, newer) = (node.display_name(), newer.display_name());
     Some(
         Problem::new(format!(
-            "{} is claimed on {host}, but {newer} has a copy that may be newer",
+            "{} is in use on {host}, but {newer} has a copy that may be newer",
             name.describe()
         ))
         .about(name)

@@ -58,7 +58,7 @@ pub(crate) fn obstacle(catalog: &Catalog<'_>, node: &Node, successor: NodeId) ->
     };
     if catalog.store.node(successor).is_none() || catalog.node_state(successor) != NodeState::Ready
     {
-        return Some(passing(Problem::new("its successor is not connected")));
+        return Some(passing(Problem::new("the machine that replaces it is not connected")));
     }
     let records = catalog.records("");
     if let Some((name, _)) = records.iter().find(|(_, record)| record.is_claimed_on(node.id)) {

@@ -318,7 +318,7 @@ impl Node {
 
     /// This node's tasks, for a leader whose store may be older, unless its epoch has ended.
     pub fn local_state(&self, epoch: u64) -> Result<LocalState, Refusal> {
-        let outdated = "the node has followed a newer epoch, such as that of a later restore. If \
+        let outdated = "the node has followed a later restore or takeover. If \
             the clock of the restored manager is behind, set it, leave the swarm and restore again";
         LocalState::is_disclosed(self.worker().fence(), epoch)
             .then(|| LocalState::new(self.worker(), self.session().managers()))

@@ -60,7 +60,7 @@ fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
     let mut cluster = writer_on_a_worker();
     let [first, second] = [1, 2].map(|n| cluster.id(n));
     let manager = &cluster.nodes[0];
-    assert_fails(manager, "volume standby add dat", "no service has claimed it");
+    assert_fails(manager, "volume standby add dat", "no service stores data in it");
     assert_fails(manager, "volume standby add --interval 1ms data", "between 1s and 168h");
     assert_fails(manager, "volume promote -f data", "has no standby");
     fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();

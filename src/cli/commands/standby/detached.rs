@@ -109,7 +109,7 @@ impl Detached {
             volumes.iter().chain(&binds).filter(|it| it.claimed && standby.covers(&it.name))
         {
             ctx.print_error(&format!(
-                "WARNING: services have claimed another copy: to use this one, stop them and run \
+                "WARNING: services use another copy: to use this one, stop them and run \
                  'skep volume release --to {host} {}'",
                 claimed.name.argument()
             ))?;

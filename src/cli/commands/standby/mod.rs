@@ -164,7 +164,7 @@ pub(super) fn explain_added(
     warn_if_worker(added, ctx)?;
     warn_if_no_failover(added, ctx)?;
     if changes_delay && added.failover_obstacle.is_empty() {
-        ctx.print_error("Its services restart once if this changes their lease.")?;
+        ctx.print_error("Its services may restart once, to apply the failover delay.")?;
         explain_lease(added, ctx)?;
     }
     Ok(())

@@ -170,7 +170,7 @@ fn after_reversal(standby: Standby, ctx: &mut Context) -> Result<Standby, CliErr
 
 fn stalled_reversal(standby: &Standby) -> Option<Problem> {
     (standby.state == StandbyState::Reversing)
-        .then(|| problem(standby).prefixed("a switchover has not finished: "))
+        .then(|| problem(standby).prefixed("the last move to a standby has not finished: "))
 }
 
 /// Returns why the standby was not promoted. With `needs_holder`, stops waiting if that node fails.

@@ -221,7 +221,7 @@ fn after_deploy(error: CliError) -> CliError {
 }
 
 fn unclaimed(name: &DataName) -> Problem {
-    Problem::new(format!("{name} has no standby, because no task has claimed it"))
+    Problem::new(format!("{name} has no standby, because no service stores data in it yet"))
         .about(name)
         .mention("deploy again once a service writes to it (", "skep service run")
         .advise(" starts a scheduled job)")

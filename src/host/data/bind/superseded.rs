@@ -124,7 +124,7 @@ impl Volumes {
             let live = live.into_keys().find(|other| name.contains(other));
             let reason = (self.obstacle(&path)?.map(|it| Problem::new(it.to_string())))
                 .or(live.map(|other| {
-                    Problem::new(format!("a service claims {other:?} on this node")).about(other)
+                    Problem::new(format!("a service uses {other:?} on this node")).about(other)
                 }))
                 .or(tasks
                     .mounting(std::slice::from_ref(name), Mounts::WithReadOnly)?

@@ -147,11 +147,11 @@ impl Standbys {
             std::thread::sleep(CLAIM_POLL_INTERVAL);
         }
         if !self.volumes.are_claims_confirmed() {
-            return Err(PassError::Busy("the leader has not sent the claims yet".into()));
+            return Err(PassError::Busy("the leader has not said yet which data is in use".into()));
         }
         data.iter().find(|it| is_claimed(it)).map_or(Ok(()), |name| {
             Err(PassError::Failed(
-                Problem::new(format!("a service claims {} here", name.describe())).about(name),
+                Problem::new(format!("a service uses {} here", name.describe())).about(name),
             ))
         })
     }

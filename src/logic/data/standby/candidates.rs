@@ -68,7 +68,7 @@ pub(super) fn claimed_group<'a>(
 ) -> Result<(NodeId, Group<'a>), Problem> {
     let holders = BTreeSet::from_iter(catalog.record(name).claims.iter().map(|it| it.node));
     let holder = *holders.first().ok_or_else(|| {
-        Problem::new("no service has claimed it")
+        Problem::new("no service stores data in it")
             .run("start a service that writes to it, and see", "skep volume ls --cluster --binds")
     })?;
     if holders.len() > 1 {

@@ -168,7 +168,8 @@ impl Plan {
             );
         }
         let unfenced = self.unfenced.as_ref().map(|it| {
-            Problem::new(format!("service {it} has yet to restart with a lease")).about(it)
+            Problem::new(format!("service {it} has yet to restart with the failover delay"))
+                .about(it)
         });
         self.group_problem(record).or(unfenced).or_else(|| self.promotion_problem.clone())
     }
@@ -351,7 +352,7 @@ fn check_source(
     check_level(catalog, holder)?;
     let first = group.names.iter().find(|name| catalog.record(name).is_claimed_on(holder));
     let first = first.ok_or_else(|| {
-        let problem = Problem::new("no service claims the data any more")
+        let problem = Problem::new("no service uses the data any more")
             .mention("", "skep compose standby add")
             .mention(" protects a project in its new folder,", "skep volume restore --into")
             .advise(" brings this copy back");

@@ -149,7 +149,7 @@ fn a_volume_does_not_move_while_another_of_its_standby_is_missing() {
 fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
     assert_refused(Swarm::with_identified_database().add_standby("data", 2, None), "--finalize");
     let mut swarm = Swarm::with_standby(None);
-    assert_refused(swarm.add_standby("other", 3, None), "no service has claimed it");
+    assert_refused(swarm.add_standby("other", 3, None), "no service stores data in it");
     assert_refused(swarm.add_standby("data", 3, Some(Span::ZERO)), "the failover delay");
     swarm.set_availability(3, Availability::Drain);
     assert_refused(swarm.add_standby("data", 3, None), "pi3 accepts no tasks");
@@ -185,7 +185,7 @@ fn only_the_user_promotes_an_old_copy_or_leaves_an_unfenced_task_behind() {
     assert_refused(swarm.begin(Goal::Switchover), "pi1 is not connected");
     assert_refused(swarm.begin(Goal::Failover), "automatic failover is off");
     swarm.add_standby("data", 2, DELAY).unwrap();
-    assert_refused(swarm.begin(Goal::Failover), "has yet to restart with a lease");
+    assert_refused(swarm.begin(Goal::Failover), "has yet to restart with the failover delay");
     swarm.set_freshness(Freshness::Incomplete);
     assert_refused(swarm.begin(Goal::Promotion), "the first copy is not complete");
     swarm.set_freshness(Freshness::Behind);

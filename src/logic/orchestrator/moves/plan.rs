@@ -67,7 +67,9 @@ fn current_holders(catalog: &Catalog<'_>, name: &DataName) -> Result<Vec<NodeId>
         return Ok(Vec::from_iter(claimed));
     }
     if name.is_bind() {
-        return Err(Problem::new("no service has claimed it").run("see", "skep volume ls --binds"));
+        return Err(
+            Problem::new("no service stores data in it").run("see", "skep volume ls --binds")
+        );
     }
     let copies = catalog.copies(name);
     if copies.is_empty() {

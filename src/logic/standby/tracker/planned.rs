@@ -71,7 +71,7 @@ impl Tracker {
         let mut problem =
             Problem::new(format!("{} is not connected", holder.display_name())).separated_by(". ");
         let mut words =
-            format!("If it is lost, return to the files that {host} had at the switchover with");
+            format!("If it is lost, return to the files that {host} had before the move with");
         for name in &copied.data {
             problem = problem
                 .mention(words, format!("skep volume release --to {host} {}", name.argument()));
