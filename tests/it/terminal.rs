@@ -65,6 +65,15 @@ impl Terminal {
         before
     }
 
+    /// The output that follows what [`Self::wait_for`] has consumed, once the program has ended.
+    pub(crate) fn read_to_end(mut self) -> String {
+        assert!(self.child.wait().expect("wait").success(), "{}", self.text);
+        let mut rest = Vec::new();
+        // A terminal reports its end as an error.
+        drop(File::from(self.master).read_to_end(&mut rest));
+        self.text + &String::from_utf8_lossy(&rest)
+    }
+
     pub(crate) fn wait_exit_code(mut self) -> i32 {
         self.child.wait().expect("wait").code().expect("a code")
     }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,7 @@ use super::{Cluster, task_nodes};
 use crate::backup::{path_in, with_passphrase};
 use crate::crash_recovery::power_cut;
 use crate::node::{CommandOutput, Node, SKEP, run_checked};
+use crate::terminal::Terminal;
 
 fn standby(manager: &Node) -> Value {
     manager.api("/skep/standbys")[0].clone()
@@ -64,7 +66,11 @@ fn a_promotion_loses_only_the_last_writes_and_the_old_node_keeps_them() {
     assert_fails(manager, "volume standby add --interval 1ms data", "between 1s and 168h");
     assert_fails(manager, "volume promote -f data", "has no standby");
     fs::write(file(&cluster.nodes[1], "wal", "row"), "copied").unwrap();
-    add(&cluster, "--interval 1h");
+    assert_eq!(add(&cluster, "--interval 1h").out, "data\n");
+    let mut repeated =
+        Terminal::new(manager, Path::new(SKEP), &["volume", "standby", "add", "data"]);
+    repeated.wait_for(" is complete.\r\n");
+    assert_eq!(repeated.read_to_end(), "");
     assert_eq!(
         run(manager, "volume standby ls --format {{.Volumes}}:{{.State}}").out,
         "data,wal:Current\n"

@@ -90,17 +90,15 @@ fn add(
             "The project has no data yet. A deploy adds the standby when it has some.",
         )?;
     }
-    if flags.detach {
-        added.iter().try_for_each(standby::check_promotable)?;
-    } else {
-        wait_for_copies(&added, &state, ctx)?;
-    }
-    ctx.print_line(name)
+    report_copies(&added, &state, flags.detach, ctx)?;
+    standby::print_for_scripts(name, ctx)
 }
 
-fn wait_for_copies(
+/// Says whether each copy is complete. Unless the command is detached, it first waits for that.
+fn report_copies(
     added: &[Standby],
     state: &ProjectState,
+    is_detached: bool,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     for standby in added {
@@ -113,10 +111,10 @@ fn wait_for_copies(
         });
         // With several standbys on one node, only the manager knows which gets the new data.
         data.retain(|name| standby.covers(name) || others().next().is_none());
-        if standby.state == StandbyState::Incomplete || !data.iter().all(|it| standby.covers(it)) {
-            standby::wait_for_copy(standby, &data, ctx)?;
+        if is_detached || standby::has_copy(standby, &data) {
+            standby::report_copy(standby, &data, ctx)?;
         } else {
-            standby::check_promotable(standby)?;
+            standby::wait_for_copy(standby, &data, ctx)?;
         }
     }
     Ok(())

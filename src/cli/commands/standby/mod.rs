@@ -145,9 +145,43 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     if !args.flags.detach && added.state == StandbyState::Incomplete {
         wait_for_copy(&added, &[], ctx)?;
     } else {
-        check_promotable(&added)?;
+        report_copy(&added, &[], ctx)?;
     }
-    ctx.print_line(name.as_str())
+    print_for_scripts(name.as_str(), ctx)
+}
+
+/// Prints the name of what a command has protected. On a terminal, the messages have said more.
+pub(super) fn print_for_scripts(name: &str, ctx: &mut Context) -> Result<(), CliError> {
+    if ctx.is_terminal { Ok(()) } else { ctx.print_line(name) }
+}
+
+/// Whether the standby has a complete copy that includes `data`.
+pub(super) fn has_copy(standby: &Standby, data: &[DataName]) -> bool {
+    standby.state != StandbyState::Incomplete && data.iter().all(|name| standby.covers(name))
+}
+
+/// Says whether the copy is complete, for a command that does not wait for it.
+pub(super) fn report_copy(
+    standby: &Standby,
+    data: &[DataName],
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    check_promotable(standby)?;
+    let node = &standby.node_name;
+    if !has_copy(standby, data) {
+        let problem = Problem::new(format!("The copy on {node} is not complete yet"));
+        return ctx
+            .print_error(&problem.run("see", "skep volume standby ls").suffixed(".").to_string());
+    }
+    match standby.state {
+        _ if standby.has_current_data() => {
+            ctx.print_error(&format!("The copy on {node} is complete."))
+        }
+        StandbyState::Behind => {
+            ctx.print_error(&format!("The copy on {node} is complete, but behind."))
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn explain_added(
@@ -204,9 +238,7 @@ pub(super) fn wait_for_copy(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     ctx.print_error("Waiting for the first copy, which continues after Ctrl-C.")?;
-    let is_complete = |it: &Standby| {
-        it.state != StandbyState::Incomplete && data.iter().all(|name| it.covers(name))
-    };
+    let is_complete = |it: &Standby| has_copy(it, data);
     let last_progress = Cell::new(Instant::now());
     let is_done = |it: &Standby| {
         if it.problem.is_empty() {
@@ -226,7 +258,7 @@ pub(super) fn wait_for_copy(
 }
 
 /// Fails if the standby's node has found that it could not put the copy in its place.
-pub(super) fn check_promotable(standby: &Standby) -> Result<(), CliError> {
+fn check_promotable(standby: &Standby) -> Result<(), CliError> {
     if standby.destination_problem.is_empty() {
         return Ok(());
     }
