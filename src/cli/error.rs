@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use skep_base::escape;
-use skep_model::error_code::{CodedError, ErrorCode, NO_LEADER_ADVICE};
+use skep_model::error_code::{CodedError, ErrorCode, LOST_QUORUM_ADVICE, NO_LEADER_ADVICE};
 use skep_model::problem::Problem;
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
@@ -145,7 +145,7 @@ pub(crate) fn without_wrapping(problem: &Problem) -> Problem {
         problem.cause.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
     let cause = wrapped.map_or(problem.cause.as_str(), |(_, cause)| cause);
     let mut unwrapped = problem.clone();
-    unwrapped.cause = cause.replacen(NO_LEADER_ADVICE, "", 1);
+    unwrapped.cause = cause.replacen(NO_LEADER_ADVICE, "", 1).replacen(LOST_QUORUM_ADVICE, "", 1);
     unwrapped
 }
 

@@ -11,7 +11,7 @@ use crate::args::host::{Check, Uninstall};
 use crate::client::Client;
 use crate::context::{Context, confirm};
 use crate::defaults::DATA_ROOT_DEFAULT;
-use crate::error::{CliError, plain};
+use crate::error::{CliError, plain, without_wrapping};
 use crate::hooks::{CheckResult, Hooks};
 use crate::node_warnings;
 use crate::output::table::align;
@@ -150,7 +150,8 @@ fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> 
         Ok(_) => Ok(true),
         Err(error) if error.code() == ErrorCode::NotInSwarm => Ok(true),
         Err(CliError::Daemon { code: ErrorCode::NeedsForce, problem, .. }) if !force => {
-            Ok(confirm(ctx, &format!("WARNING! {problem}"))? && leave(true, root, ctx)?)
+            let warning = format!("WARNING! {}", without_wrapping(&problem));
+            Ok(confirm(ctx, &warning)? && leave(true, root, ctx)?)
         }
         // Only a daemon can stop running tasks, so a stopped one is fine only outside a swarm.
         Err(CliError::NotRunning { .. }) if !root.join("node/identity").exists() => Ok(true),

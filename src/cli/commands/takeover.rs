@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::IgnoredAny;
 use skep_base::escape;
 use skep_model::data_name::DataName;
-use skep_model::engine::restore::{Promotion, RestoreStatus, TakeoverPlan};
+use skep_model::engine::restore::{LostNode, Promotion, RestoreStatus, TakeoverPlan};
 use skep_model::engine::service::Service;
 use skep_model::engine::swarm::{InitRequest, Swarm};
 use skep_model::problem::Problem;
@@ -16,6 +16,7 @@ use crate::args::backup::Takeover;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, Payload, encode};
 use crate::context::Context;
+use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
 use crate::output::age;
 use crate::output::architecture::{self, Machine};
@@ -206,6 +207,24 @@ fn tag_images(client: &Client) -> Result<(), CliError> {
     Ok(())
 }
 
+/// The managers cannot tell a node that has left the swarm from one whose daemon is stopped.
+fn describe_return(node: &LostNode, is_replacing: bool) -> String {
+    let name = &node.name;
+    let exception =
+        if is_replacing { ", unless a fresh machine replaces it after five minutes" } else { "" };
+    if node.host_responds {
+        format!(
+            "{name} is on. If it has left the swarm, run 'skep node rm {name}', and join it again. \
+             Otherwise it rejoins when its daemon runs{exception}."
+        )
+    } else {
+        format!(
+            "{name} rejoins when it returns{exception}. If it is gone for good or has left the \
+             swarm, run 'skep node rm {name}'."
+        )
+    }
+}
+
 fn print_next_steps(
     plan: &TakeoverPlan,
     has_restored: bool,
@@ -217,20 +236,15 @@ fn print_next_steps(
         ctx.print_error(&backup::report::paragraphs(&status).join("\n"))?;
     }
     let is_replacing = ctx.client.get::<Swarm>("/swarm").is_ok_and(|it| it.spec.managers.is_some());
-    let exception =
-        if is_replacing { ", unless a fresh machine replaces it after five minutes" } else { "" };
-    let mut lines = Vec::from_iter(plan.lost.iter().map(|it| {
-        format!(
-            "{0} rejoins when it returns{exception}. If it is gone for good, run 'skep node rm {0}'.",
-            it.name
-        )
-    }));
+    let mut lines = Vec::from_iter(plan.lost.iter().map(|it| describe_return(it, is_replacing)));
+    let services: Vec<Service> = ctx.client.get("/services")?;
     for name in ctx.client.get::<Vec<String>>("/skep/project-files")? {
         let state = ProjectClient::new(&ctx.client, &name, &[]).state()?;
         // A backup does not know the later deploys from other nodes.
         let is_here =
             state.folders.last().is_some_and(|it| !it.is_on_other_node && !it.node_name.is_empty());
-        if has_restored || !is_here {
+        let is_up = services.iter().any(|it| stack_of(&it.spec.labels) == Some(&name));
+        if is_up && (has_restored || !is_here) {
             lines.push(format!(
                 "'skep compose checkout {name}' writes that project's files on this node."
             ));

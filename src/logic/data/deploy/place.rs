@@ -15,6 +15,7 @@ use super::find::Found;
 use super::service::Planned;
 use crate::data::Group;
 use crate::data::locate::{followed_claim, own_claim};
+use crate::data::standby::plan::will_fail_over;
 
 /// Services of the file that run on one node.
 pub(super) struct Placement<'a> {
@@ -271,25 +272,35 @@ impl Planner<'_> {
         self.catalog.can_host(node, &Vec::from_iter(&members), &is_ours)
     }
 
+    /// The warning for a service whose data is on a node that is down or removed.
+    fn explain_wait(&self, name: &DataName, node: NodeId) -> Problem {
+        let catalog = self.catalog;
+        let state = if catalog.is_down(node) { "is down" } else { "was removed" };
+        let problem = Problem::new(format!(
+            "{} is on {}, which {state}, so the service will wait",
+            name.describe(),
+            catalog.node_name(node)
+        ))
+        .about(name);
+        let mut standbys = catalog.standbys().iter().filter(|it| it.can_replace(name));
+        match standbys.find(|standby| will_fail_over(catalog, standby)) {
+            Some(standby) => {
+                let host = catalog.node_name(standby.node);
+                problem.suffixed(&format!(" for the automatic failover to {host}"))
+            }
+            None => catalog
+                .relocation(name, node, None)
+                .prescribe(problem.separated_by(". "), "If that node does not return, "),
+        }
+    }
+
     /// Labels or pins the members, says where they run, and warns if they cannot start there.
     pub(super) fn report_placement(&self, placement: &Placement<'_>) {
         let (catalog, pin) = (self.catalog, self.pin_group(placement));
         let nodes = pin.map_or_else(|| placement.nodes.clone(), |node| vec![node]);
         if let [node] = nodes[..] {
             for Found { service, name, .. } in placement.found.iter().filter(|it| it.is_in_use) {
-                let wait = catalog.is_gone(node).then(|| {
-                    let state = if catalog.is_down(node) { "is down" } else { "was removed" };
-                    let problem = Problem::new(format!(
-                        "{} is on {}, which {state}, so the service will wait",
-                        name.describe(),
-                        catalog.node_name(node)
-                    ))
-                    .about(name)
-                    .separated_by(". ");
-                    catalog
-                        .relocation(name, node, None)
-                        .prescribe(problem, "If that node does not return, ")
-                });
+                let wait = catalog.is_gone(node).then(|| self.explain_wait(name, node));
                 if let Some(problem) = wait.or_else(|| catalog.problem(name, node)) {
                     service.warn(problem);
                 }

@@ -208,6 +208,14 @@ impl Plan {
     }
 }
 
+/// Whether the standby takes over without the user if the node with the data stays away.
+pub(crate) fn will_fail_over(catalog: &Catalog<'_>, record: &Standby) -> bool {
+    record.settings.failover_after.is_some()
+        && !catalog.is_gone(record.node)
+        && (record.phase == Phase::Stopping(Goal::Failover)
+            || Plan::of(catalog, record).failover_problem(record).is_none())
+}
+
 /// Adds the commands that use or remove the standby, unless the problem already recommends it.
 fn recommend_standby(problem: Problem, record: &Standby) -> Problem {
     if suggests_promotion(&problem) {

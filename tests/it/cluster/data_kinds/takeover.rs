@@ -360,3 +360,59 @@ fn a_start_right_after_a_boot_does_not_trust_the_states_from_before_it() {
         site.run("compose exec -T db true");
     }
 }
+
+#[test]
+fn a_deploy_suggests_a_promotion_only_without_automatic_failover() {
+    let mut site = Site::new(3);
+    let service =
+        |name: &str, volume: &str| format!("{name}: image: plain, volumes: ['{volume}:/data']");
+    site.compose_file(&[service("automatic", "data"), service("manual", "logs")]);
+    site.run("compose up -d");
+    site.run("compose move pi2");
+    site.run("volume standby add --node pi3 --failover-after 10m app_data");
+    site.run("volume standby add --node pi3 app_logs");
+    site.wait_for_output(
+        "volume standby ls --format {{.State}}:{{.Problem}}",
+        "Current:\nCurrent:\n",
+    );
+    site.lose(PI2);
+    site.cluster.wait_state(PI1, PI2, "down");
+    let errors = site.run("compose up --dry-run").err;
+    let warning = |key: &str| errors.lines().find(|it| it.contains(key)).expect(&errors);
+    assert!(
+        warning("services.automatic").ends_with("for the automatic failover to pi3"),
+        "{errors}"
+    );
+    assert!(warning("services.manual").contains("skep volume promote app_logs"), "{errors}");
+}
+
+#[test]
+fn a_takeover_gives_only_the_advice_that_applies() {
+    let mut site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
+    site.run("compose -p old up -d");
+    site.run("compose -p old down");
+    site.run("compose up -d");
+    site.run("compose move pi1");
+    site.promote_second();
+    // The name on standard output is for scripts.
+    for _ in 0..2 {
+        let added = site.run("compose standby add");
+        assert!(added.err.ends_with("The copy on pi2 is complete.\n"), "{added:?}");
+        assert_eq!(added.out, "app\n");
+    }
+    site.run("leave --force");
+    site.manager = PI2;
+    let refusal = site.node().wait("the loss of the quorum", || {
+        Some(site.fails("leave")).filter(|refusal| refusal.contains("skep takeover"))
+    });
+    assert!(!refusal.contains("only way") && refusal.contains("--force"), "{refusal}");
+
+    let output = site.run("takeover --force").out;
+    assert!(output.contains("pi1 is on. If it has left the swarm, run"), "{output}");
+    assert!(output.contains("checkout app") && !output.contains("checkout old"), "{output}");
+    site.cluster.wait_state(PI2, PI1, "down");
+    let problems = site.problems();
+    assert!(problems.contains("pi1 is down, and gets its copy when it is back"), "{problems}");
+    site.run(&site.remedy(&output, "node rm", "pi1"));
+}
