@@ -26,6 +26,8 @@ mod cluster;
 mod code_lock;
 mod compose;
 mod compose_commands;
+mod compose_json;
+mod compose_requests;
 mod compose_screens;
 mod compose_status;
 mod compose_update;

@@ -34,6 +34,8 @@ pub(crate) struct DeployOptions {
     pub change_addresses: bool,
     /// New services are created stopped, and those that are down stay down.
     pub no_start: bool,
+    /// The project's record neither has a standby nor asks for one.
+    pub lacks_standby: bool,
     /// What the managers keep once the plan is valid.
     pub files: Option<ProjectFiles>,
     /// The revision that becomes the current one at that moment.

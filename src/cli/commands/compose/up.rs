@@ -2,7 +2,7 @@
 
 use skep_compose::project::is_enabled;
 use skep_compose::stack::Stack;
-use skep_model::engine::project::{ProjectChange, ProjectFiles};
+use skep_model::engine::project::{ProjectChange, ProjectFiles, ProjectStandby, ProjectState};
 use skep_model::engine::service::Service;
 use skep_model::label;
 use skep_model::revision::Revision;
@@ -55,7 +55,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         ctx.warn(&problem)?;
     }
     let revision = revision::of_folder(&stack, &stored)?;
-    check_record(args, &stack.name, (&stored, revision), ctx)?;
+    let record = check_record(args, &stack.name, (&stored, revision), ctx)?;
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
     let named = full_names(&stack, &args.services);
     build::set_output(&mut stack, args.quiet_build, true);
@@ -77,6 +77,7 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         keep_definitions: args.no_recreate,
         change_addresses: !args.no_recreate,
         no_start: args.no_start,
+        lacks_standby: record.is_some_and(|state| state.standby == ProjectStandby::default()),
         files: Some(stored),
         revision: revision.filter(|_| args.services.is_empty()),
         ..DeployOptions::default()
@@ -101,22 +102,25 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
 }
 
 /// Refuses a folder that disagrees with the project's record. `--trust-folder` overrules the record.
+/// Returns the project's state if it has read that.
 fn check_record(
     args: &Up,
     project: &str,
     (files, wanted): (&ProjectFiles, Option<Revision>),
     ctx: &mut Context,
-) -> Result<(), CliError> {
+) -> Result<Option<ProjectState>, CliError> {
     let record = ProjectClient::new(&ctx.client, project, &[]);
     if !args.trust_folder {
         let state = record.state()?;
         revision::check_deploy(project, wanted, &state.revisions.clone().unwrap_or_default())?;
         project_files::check_folder(project, files, &state, ", or add --trust-folder", ctx)?;
-    } else if !args.dry_run {
+        return Ok(Some(state));
+    }
+    if !args.dry_run {
         record.change(&ProjectChange { restoring: Some(String::new()), ..<_>::default() })?;
         revision::abandon(&ctx.client, project)?;
     }
-    Ok(())
+    Ok(None)
 }
 
 fn check_flags(args: &Up) -> Result<(Goal, BuildPolicy), CliError> {

@@ -45,6 +45,9 @@ pub(super) fn apply(
     if let Some(current) = options.revision {
         revision::record_deploy(&ctx.client, &plan.stack, current)?;
     }
+    // The record has nothing to gain or to report, so the deploy does not ask the manager about it.
+    plan.standby_names
+        .take_if(|names| names.is_empty() && options.lacks_standby && plan.unchanged.is_some());
     standbys::record_pending(&plan, ctx)?;
     plan.owners.drain(..).try_for_each(|owner| share_network(owner, ctx))?;
     create_objects(ctx, &mut plan)?;

@@ -74,7 +74,10 @@ impl<'a> Rollout<'a> {
     }
 
     pub(crate) fn run(mut self, ctx: &mut Context, observer: Observer<'_>) -> Result<(), CliError> {
-        let before = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+        let before = match &self.plan.unchanged {
+            Some(snapshot) => snapshot.clone(),
+            None => Snapshot::fetch(&ctx.client, &self.plan.stack)?,
+        };
         let (mut start, mut snapshot) = (None, Snapshot::default());
         // If no service changes, the first poll would only repeat `before`.
         let mut first_poll =

@@ -130,6 +130,10 @@ impl<'a> Images<'a> {
         !self.options.dry_run && lookup.is_some_and(|it| it.1 == Lookup::Done)
     }
 
+    pub(crate) fn has_asked_registry(&self) -> bool {
+        !self.lookups.is_empty()
+    }
+
     fn look_up(
         &mut self,
         ctx: &mut Context,

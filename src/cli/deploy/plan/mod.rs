@@ -67,6 +67,9 @@ pub(crate) struct Plan {
     pub standby_names: Option<Vec<DataName>>,
     /// Old versions of secrets and configs that not even a rollback needs.
     pub obsolete: Vec<Removal>,
+    /// The state that the plan has found, if no service or container has to change. The rollout
+    /// then does not fetch it again.
+    pub unchanged: Option<Snapshot>,
 }
 
 impl Plan {
@@ -79,6 +82,7 @@ impl Plan {
         let is_compose = stack.defaults == Defaults::Compose;
         let fetch = if is_compose { Cluster::fetch_with_record } else { Cluster::fetch };
         let cluster = fetch(&ctx.client, &stack.name)?;
+        let first_snapshot = Snapshot::of_cluster(&ctx.client, &stack.name, &cluster)?;
         let mut diagnostics = Diagnostics::default();
         let owners = owners::resolve(&ctx.client, stack, &cluster, options, &mut diagnostics);
         let networks = networks::plan(&ctx.client, stack, &cluster, options, &mut diagnostics)?;
@@ -97,16 +101,12 @@ impl Plan {
         };
         let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
         prepare_services(ctx, &mut services, &cluster, &prune, &mut diagnostics)?;
-        let fetch = if is_compose { Snapshot::fetch_confirmed } else { Snapshot::fetch };
-        let snapshot = fetch(&ctx.client, &stack.name)?;
-        let (data, mut notes) = place(
-            ctx,
-            stack,
-            &cluster,
-            (&orphans, options.prune),
-            &mut services,
-            &mut diagnostics,
-        )?;
+        // A registry may have taken minutes.
+        let recent = (!planner.images.has_asked_registry()).then_some(first_snapshot);
+        let snapshot = current_snapshot(ctx, stack, recent)?;
+        let removals = (&orphans[..], options.prune);
+        let (data, mut notes) =
+            place(ctx, stack, &cluster, removals, &mut services, &mut diagnostics)?;
         let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
         remove_skipped(&mut services, stack, &mut diagnostics);
         prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
@@ -143,9 +143,20 @@ impl Plan {
             data,
             services,
             standby_names: standby_names(stack, &cluster),
-            obsolete: Vec::new(),
+            ..Self::default()
         };
-        Ok(plan.with_obsolete(&retained, options.prune))
+        Ok(plan.with_obsolete(&retained, options.prune).with_snapshot(snapshot))
+    }
+
+    fn with_snapshot(mut self, snapshot: Snapshot) -> Self {
+        let is_unchanged = self.owners.is_empty()
+            && self.prune.is_empty()
+            && self.addresses.is_empty()
+            && self.data.copies.is_empty()
+            && self.data.claims.is_empty()
+            && !self.services.iter().any(ServicePlan::needs_write);
+        self.unchanged = is_unchanged.then_some(snapshot);
+        self
     }
 
     fn with_obsolete(mut self, retained: &[&Service], prune: bool) -> Self {
@@ -193,6 +204,20 @@ impl Plan {
         lines.extend(standbys.map(|it| format!("Would keep a standby of {}", it.request.name)));
         lines.extend(self.obsolete.iter().map(remove));
         lines
+    }
+}
+
+/// The state of the stack's tasks, which their nodes confirm for a Compose project.
+fn current_snapshot(
+    ctx: &Context,
+    stack: &Stack,
+    recent: Option<Snapshot>,
+) -> Result<Snapshot, CliError> {
+    match (stack.defaults, recent) {
+        (Defaults::Compose, Some(recent)) => recent.confirm(&ctx.client, &stack.name),
+        (Defaults::Compose, None) => Snapshot::fetch_confirmed(&ctx.client, &stack.name),
+        (Defaults::Swarm, Some(recent)) => Ok(recent),
+        (Defaults::Swarm, None) => Snapshot::fetch(&ctx.client, &stack.name),
     }
 }
 

@@ -17,7 +17,8 @@ use super::POLL_INTERVAL;
 use crate::client::nodes::{NodeClient, request_all};
 use crate::client::query::Filters;
 use crate::client::{Client, standbys};
-use crate::deploy::cluster;
+use crate::deploy::cluster::{self, Cluster};
+use crate::deploy::spec::stack_of;
 use crate::error::CliError;
 use crate::poll::Poller;
 use crate::tasks::{self, ObservedTask, by_slot};
@@ -60,13 +61,40 @@ impl Snapshot {
         let outdated = client.get(&outdated.append_to("/tasks")?)?;
         let tasks = client.get(&filters.with("_up-to-date", "true").append_to("/tasks")?)?;
         let nodes: Vec<Node> = client.get("/nodes")?;
-        let (tasks, failovers) = (tasks::observe(tasks, &nodes), pending_failovers(client, &nodes));
+        Ok(Self::new(client, services, tasks::observe(tasks, &nodes), outdated, &nodes))
+    }
+
+    /// Takes the stack's services and tasks from a `cluster` that was just fetched.
+    pub(crate) fn of_cluster(
+        client: &Client,
+        stack: &str,
+        cluster: &Cluster,
+    ) -> Result<Self, CliError> {
+        let filters = Filters::default().with("label", &cluster::label_filter(stack));
+        let mut outdated: Vec<Task> =
+            client.get(&filters.with("_up-to-date", "false").append_to("/tasks")?)?;
+        let current =
+            cluster.tasks.iter().filter(|task| outdated.iter().all(|it| it.id != task.id));
+        let tasks = current.cloned().collect();
+        outdated.retain(|task| task.desired_state == TaskState::Running);
+        let own = cluster.services.iter().filter(|it| stack_of(&it.spec.labels) == Some(stack));
+        Ok(Self::new(client, own.cloned().collect(), tasks, outdated, &cluster.nodes))
+    }
+
+    fn new(
+        client: &Client,
+        services: Vec<Service>,
+        tasks: Vec<ObservedTask>,
+        outdated: Vec<Task>,
+        nodes: &[Node],
+    ) -> Self {
+        let failovers = pending_failovers(client, nodes);
         let mut snapshot = Self { services, tasks, outdated, failovers };
         // A global service needs no task on a node that is down.
         for service in snapshot.services.iter().filter(|it| it.spec.mode.global.is_some()) {
             snapshot.tasks.retain(|it| it.service_id != service.id || !it.is_node_down);
         }
-        Ok(snapshot)
+        snapshot
     }
 
     /// Waits until the managers know which programs have ended on their nodes. After a boot, they
@@ -77,6 +105,11 @@ impl Snapshot {
             let snapshot = Self::fetch(client, stack)?;
             Ok((poller.is_expired() || !snapshot.is_stale(client)).then_some(snapshot))
         })
+    }
+
+    /// This snapshot if the nodes confirm it, and otherwise the result of [`Self::fetch_confirmed`].
+    pub(crate) fn confirm(self, client: &Client, stack: &str) -> Result<Self, CliError> {
+        if self.is_stale(client) { Self::fetch_confirmed(client, stack) } else { Ok(self) }
     }
 
     fn is_stale(&self, client: &Client) -> bool {
