@@ -82,6 +82,7 @@ const CLI_LAYERS: &[&str] = &[
     "json",
     "error",
     "message",
+    "json_progress",
     "live_view",
     "poll",
     "text",

@@ -11,6 +11,7 @@ use skep_model::problem::Problem;
 
 use super::client::Client;
 use super::error::{CliError, error_line, written};
+use super::json_progress::{self, Event, Resource};
 use super::live_view::{self, Mark};
 use super::message::with_own_names;
 
@@ -51,6 +52,8 @@ impl Printable for Rendered {
 pub(crate) enum Destination {
     Stdout,
     Stderr,
+    /// The JSON events of `compose --progress json`.
+    Events,
     Nowhere,
 }
 
@@ -66,6 +69,8 @@ pub(crate) struct Context {
     pub is_terminal: bool,
     /// The rows of the live view that show the progress of a pull.
     pub(crate) pull_rows: Vec<String>,
+    /// The image under which JSON events list the layers of a pull.
+    pub(crate) pulled_image: Option<Resource>,
 }
 
 impl Context {
@@ -84,6 +89,7 @@ impl Context {
             destination: Destination::Stdout,
             progress: Destination::Stderr,
             pull_rows: Vec::new(),
+            pulled_image: None,
         }
     }
 
@@ -118,9 +124,21 @@ impl Context {
         }
     }
 
-    /// Writes a line of progress that a live view makes needless.
+    pub(crate) fn has_events(&self) -> bool {
+        self.destination == Destination::Events
+    }
+
+    /// Writes events about resources, if this context has JSON events.
+    pub(crate) fn emit(&self, events: impl IntoIterator<Item = Event>) -> Result<(), CliError> {
+        if !self.has_events() {
+            return Ok(());
+        }
+        written(events.into_iter().try_for_each(Event::write))
+    }
+
+    /// Writes a line of progress that a live view or JSON events make needless.
     pub(crate) fn print_step(&mut self, text: &str) -> Result<(), CliError> {
-        if self.has_live_view() { Ok(()) } else { self.print(&format!("{text}\n")) }
+        if self.has_live_view() || self.has_events() { Ok(()) } else { self.print_line(text) }
     }
 
     /// Writes text to standard output.
@@ -144,6 +162,10 @@ impl Context {
         let out: &mut dyn Write = match self.destination {
             Destination::Stdout => &mut self.out,
             Destination::Stderr => &mut io::stderr(),
+            Destination::Events if bytes.trim_ascii().is_empty() => return Ok(()),
+            Destination::Events => {
+                return written(json_progress::write_message(&String::from_utf8_lossy(bytes)));
+            }
             Destination::Nowhere => return Ok(()),
         };
         if !live_view::is_open() {

@@ -10,7 +10,7 @@ use skep_model::error_code::{CodedError, ErrorCode, LOST_QUORUM_ADVICE, NO_LEADE
 use skep_model::problem::Problem;
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
-use super::{live_view, message};
+use super::{json_progress, live_view, message};
 
 /// Scripts for Docker may look for it. A terminal does not show it.
 const DAEMON_PREFIX: &str = "Error response from daemon: ";
@@ -212,6 +212,9 @@ pub(crate) fn written(result: io::Result<()>) -> Result<(), CliError> {
 
 /// Writes a line to standard error.
 pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
+    if json_progress::is_enabled() {
+        return written(json_progress::write_message(&escape::multi_line(text)));
+    }
     let line = format!("{}\n", escape::multi_line(text));
     written(live_view::above(line.as_bytes(), &mut || io::stderr().write_all(line.as_bytes())))
 }
@@ -219,6 +222,9 @@ pub(crate) fn error_line(text: &str) -> Result<(), CliError> {
 /// Writes an error to standard error, with its remedy below its cause.
 pub(crate) fn print(problem: &Problem) -> Result<(), CliError> {
     let text = message::lay_out(problem);
+    if json_progress::is_enabled() {
+        return written(json_progress::write_error(&escape::multi_line(&text)));
+    }
     error_line(&if io::stderr().is_terminal() { text.replace(DAEMON_PREFIX, "") } else { text })
 }
 

@@ -28,6 +28,7 @@ mod hooks;
 mod images;
 mod input;
 mod json;
+mod json_progress;
 mod live_view;
 mod local_only;
 mod manual;

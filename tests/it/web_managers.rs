@@ -84,7 +84,7 @@ fn the_commands_of_komodo_portainer_and_ansible_work() {
             ("compose -p shop start", "Starting"),
             (
                 "--host unix:///var/run/docker.sock compose --ansi never --progress json up --detach --no-color --quiet-pull",
-                "up to date",
+                r#""text":"Running""#,
             ),
             ("compose -p shop down", "Removing service shop_web"),
             (

@@ -17,13 +17,13 @@ pub struct Compose {
     /// has no effect: the names of containers keep their hyphens
     #[argh(switch)]
     pub compatibility: bool,
-    /// print what "up", "update", "create" or "scale" would change, and change nothing
+    /// print what the command would change, and change nothing
     #[argh(switch)]
     pub dry_run: bool,
     /// has no effect: each node limits its own work
     #[argh(option, arg_name = "string")]
     pub parallel: Option<String>,
-    /// the kind of progress output: "auto", "tty", "plain" or "quiet" (default "auto")
+    /// the kind of progress output: "auto", "tty", "plain", "json" or "quiet" (default "auto")
     #[argh(option, arg_name = "string")]
     pub progress: Option<String>,
     /// read variables from this file instead of .env
@@ -208,6 +208,9 @@ pub struct Cp {
 #[derive(Debug, Default, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "down", note = "[SERVICE...]")]
 pub struct Down {
+    /// print what would be removed, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// also remove images from all nodes: "all", or "local" for those without a name in the file
     #[argh(option, arg_name = "string")]
     pub rmi: Option<String>,
@@ -359,6 +362,9 @@ pub struct Ps {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "pull", note = "[SERVICE...]")]
 pub struct Pull {
+    /// print what would be pulled, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// skip the images that can be built
     #[argh(switch)]
     pub ignore_buildable: bool,
@@ -383,6 +389,9 @@ pub struct Pull {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "restart", note = "[SERVICE...]")]
 pub struct Restart {
+    /// print what would restart, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// do not restart dependents that have "restart: true"
     #[argh(switch)]
     pub no_deps: bool,
@@ -469,6 +478,9 @@ pub struct RunArgs {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "start", note = "[SERVICE...]")]
 pub struct Start {
+    /// print what would start, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// fail after this many seconds of waiting
     #[argh(option, arg_name = "seconds", from_str_fn(value::seconds))]
     pub wait_timeout: Option<u64>,
@@ -484,6 +496,9 @@ pub struct Start {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "stop", note = "[SERVICE...]")]
 pub struct Stop {
+    /// print what would stop, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// seconds until SIGKILL (default: the stop_grace_period)
     #[argh(option, arg_name = "seconds", from_str_fn(value::seconds), short = 't')]
     pub timeout: Option<u64>,

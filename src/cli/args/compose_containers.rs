@@ -28,6 +28,9 @@ pub struct Attach {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "create", note = "[SERVICE...]")]
 pub struct Create {
+    /// print what would be created, changed and removed, and change nothing
+    #[argh(switch)]
+    pub dry_run: bool,
     /// build images first, even if they exist
     #[argh(switch)]
     pub build: bool,

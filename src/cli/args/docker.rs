@@ -49,11 +49,7 @@ const FLAGS: [(&str, &str, Rule); 36] = [
     ("compose build", "compress force-rm no-rm parallel", Rule::Ignored),
     ("compose build", "memory m progress", Rule::IgnoredWithValue),
     ("compose build", "builder check print provenance push sbom", Rule::Unsupported),
-    (
-        "compose down,compose pull,compose restart,compose rm,compose start,compose stop",
-        "dry-run",
-        Rule::Unsupported,
-    ),
+    ("compose rm", "dry-run", Rule::Unsupported),
     ("compose down", "volume", Rule::Renamed("volumes")),
     ("compose exec,compose run", "no-TTY", Rule::Renamed("no-tty")),
     ("compose pull", "no-parallel parallel", Rule::Ignored),

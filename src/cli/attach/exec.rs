@@ -135,6 +135,8 @@ fn copy_frames(output: &mut impl Read, ctx: &mut Context) -> Result<(), CliError
             }
             match stream {
                 StdStream::Stdin | StdStream::Stdout => ctx.write_bytes(&buffer[..count])?,
+                // The output of a hook is a part of the progress.
+                _ if ctx.has_events() => ctx.write_bytes(&buffer[..count])?,
                 StdStream::Stderr | StdStream::SystemError => {
                     io::stderr().write_all(&buffer[..count]).map_err(CliError::Output)?;
                 }

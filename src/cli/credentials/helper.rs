@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use skep_model::engine::image::AuthConfig;
 
 use crate::error::{CliError, plain};
+use crate::json_progress;
 
 /// A helper that prints more is stopped.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
@@ -83,7 +84,8 @@ impl Helper {
     /// Whether the program succeeded, and what it printed.
     fn output(&self, action: &str, input: &str) -> io::Result<(bool, Vec<u8>)> {
         let mut command = Command::new(&self.program);
-        let mut child = command.arg(action).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        command.arg(action).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let (mut child, _relay) = json_progress::spawn(&mut command)?;
         // A program that exits without reading reports its own error.
         drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
         let mut output = Vec::new();

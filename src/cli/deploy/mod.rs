@@ -62,7 +62,9 @@ pub(crate) fn deploy_observed(
     let plan = Plan::new(ctx, &mut stack, options)?;
     plan.notes.iter().try_for_each(|note| ctx.print_note(note))?;
     if options.dry_run {
-        return plan.describe().iter().try_for_each(|line| ctx.print_line(line));
+        plan.describe().iter().try_for_each(|line| ctx.print_line(line))?;
+        ctx.emit(plan.events())?;
+        return apply::standbys::preview(&plan, ctx);
     }
     apply::apply(ctx, plan, options, observer)
 }

@@ -9,9 +9,11 @@ use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 
 use super::cluster;
+use super::spec::containers;
 use crate::client::Client;
 use crate::context::Context;
 use crate::error::{CliError, plain};
+use crate::json_progress::{Action, Event, Resource};
 
 /// An object to remove.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,17 +24,32 @@ pub(crate) struct Removal {
     pub id: String,
     /// The bind sources that a container of `run` has claimed. Other services keep their claims.
     pub binds: Vec<DataName>,
+    /// What JSON events call it, or its containers.
+    resources: Vec<Resource>,
 }
 
 impl Removal {
     pub(crate) fn new(kind: &'static str, name: String, id: String) -> Self {
-        Self { kind, name, id, binds: Vec::new() }
+        let resources = vec![Resource::new(kind, &name)];
+        Self { kind, name, id, binds: Vec::new(), resources }
     }
 
     pub(crate) fn of_service(Service { id, spec, .. }: &Service) -> Self {
         let mut binds = DataLabels::read(&spec.labels).binds;
         binds.retain(|_| spec.kind().is_one_off() || spec.kind().is_standalone());
-        Self { binds, ..Self::new("service", spec.name.clone(), id.clone()) }
+        let resources = containers(spec);
+        Self { binds, resources, ..Self::new("service", spec.name.clone(), id.clone()) }
+    }
+
+    /// The events of a dry run.
+    pub(crate) fn events(&self) -> Vec<Event> {
+        self.resources.iter().flat_map(|resource| resource.change(Action::Remove)).collect()
+    }
+
+    /// Says that a command without `--dry-run` would remove the object.
+    pub(crate) fn preview(&self, ctx: &mut Context) -> Result<(), CliError> {
+        ctx.print_line(&format!("Would remove {} {}", self.kind, self.name))?;
+        ctx.emit(self.events())
     }
 
     /// Call this once the service's tasks have stopped. The next deploy finds the binds by their content.
@@ -48,21 +65,20 @@ impl Removal {
         Ok(())
     }
 
+    /// Whether the service uses this network, secret or config.
+    pub(crate) fn is_used_by(&self, service: &Service) -> bool {
+        let template = &service.spec.task_template;
+        template.networks.iter().any(|it| it.target == self.id)
+            || template.container_spec.iter().any(|container| {
+                container.secrets.iter().any(|it| it.secret_id == self.id)
+                    || container.configs.iter().any(|it| it.config_id == self.id)
+            })
+    }
+
     /// The name of a service that uses this network, secret or config.
     pub(crate) fn find_user(&self, client: &Client) -> Result<Option<String>, CliError> {
-        let is_user = |service: &Service| {
-            let template = &service.spec.task_template;
-            template.networks.iter().any(|it| it.target == self.id)
-                || template.container_spec.iter().any(|container| {
-                    container.secrets.iter().any(|it| it.secret_id == self.id)
-                        || container.configs.iter().any(|it| it.config_id == self.id)
-                })
-        };
-        Ok(client
-            .get::<Vec<Service>>("/services")?
-            .into_iter()
-            .find(is_user)
-            .map(|it| it.spec.name))
+        let services: Vec<Service> = client.get("/services")?;
+        Ok(services.into_iter().find(|it| self.is_used_by(it)).map(|it| it.spec.name))
     }
 
     /// Removes the object, or says which service still uses it.
@@ -80,12 +96,13 @@ impl Removal {
     pub(crate) fn apply(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Self { kind, name, id, .. } = self;
         ctx.print_step(&format!("Removing {kind} {name}"))?;
+        ctx.emit(self.resources.iter().map(|it| it.begin(Action::Remove)))?;
         match ctx.client.delete(&format!("/{kind}s/{id}")) {
             Err(error @ CliError::Daemon { .. }) if !error.is_not_found() => Err(plain(
                 error.problem().prefixed(format!("Failed to remove {kind} {name}: ")).about(name),
             )),
             Err(error) if !error.is_not_found() => Err(error),
-            Ok(_) | Err(_) => Ok(()),
+            Ok(_) | Err(_) => ctx.emit(self.resources.iter().map(|it| it.end(Action::Remove))),
         }
     }
 }

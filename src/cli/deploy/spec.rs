@@ -7,6 +7,11 @@ use skep_model::engine::service::ServiceSpec;
 use skep_model::label;
 use skep_model::local_data::path_volume_name;
 
+use crate::json_progress::Resource;
+
+/// JSON events name a service with more replicas instead of its containers.
+const LISTED_CONTAINERS_MAX: u64 = 100;
+
 /// The container of a spec that is being built.
 pub(crate) fn container(spec: &mut ServiceSpec) -> &mut ContainerSpec {
     spec.task_template.container_spec.get_or_insert_default()
@@ -34,6 +39,23 @@ pub(crate) fn key_of(spec: &ServiceSpec) -> &str {
 /// The service's name without its project, for the live view. Each one-off task has its own name.
 pub(crate) fn row_name<'a>(name: &'a str, project: &str) -> &'a str {
     name.strip_prefix(project).and_then(|it| it.strip_prefix('_')).unwrap_or(name)
+}
+
+/// The containers of a service in JSON events. The service itself stands for them if its spec does
+/// not give their names.
+pub(crate) fn containers(spec: &ServiceSpec) -> Vec<Resource> {
+    let count = spec.mode.count().filter(|count| (1..=LISTED_CONTAINERS_MAX).contains(count));
+    let count = count.filter(|_| !spec.kind().is_one_off());
+    let (Some(count), Some(project)) = (count, stack_of(&spec.labels)) else {
+        return vec![Resource::new("service", &spec.name)];
+    };
+    let mut labels = spec.task_template.container_spec.iter().map(|container| &container.labels);
+    let own_name = labels.find_map(|labels| label::CONTAINER_NAME.get(labels));
+    let name = |slot| match own_name.or_else(|| label::CONTAINER_NAME.get(&spec.labels)) {
+        Some(name) => name.to_owned(),
+        None => format!("{project}-{}-{slot}", key_of(spec)),
+    };
+    (1..=count).map(|slot| Resource::new("container", &name(slot))).collect()
 }
 
 /// The dependencies that `compose up` has recorded.

@@ -45,7 +45,7 @@ impl ProgressBar {
             label: label.to_owned(),
             done: 0,
             total,
-            is_enabled: io::stderr().is_terminal(),
+            is_enabled: io::stderr().is_terminal() && !crate::json_progress::is_enabled(),
             is_drawn: false,
             started: now,
             last_draw: now,

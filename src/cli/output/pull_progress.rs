@@ -15,6 +15,7 @@ use skep_model::error_code::ErrorCode;
 use crate::context::{Context, columns};
 use crate::error::{CliError, plain};
 use crate::json;
+use crate::json_progress::{Event, Resource};
 use crate::live_view::{self, Mark};
 use crate::output::task_pull;
 use crate::text::ellipsis;
@@ -55,10 +56,29 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
         }
         if !ctx.pull_rows.is_empty() {
             show_in_rows(ctx, &mut layers, &message)?;
+        } else if let Some(event) =
+            ctx.pulled_image.as_ref().and_then(|it| layer_event(it, &message))
+        {
+            ctx.emit([event])?;
         } else if !quiet {
             render_message(ctx, &mut lines, &message)?;
         }
     }
+}
+
+/// `None` unless the message is about a layer.
+fn layer_event(image: &Resource, message: &ProgressMessage) -> Option<Event> {
+    let ProgressMessage { id, status, progress_detail, .. } = message;
+    // The first message has the tag as its ID.
+    if id.is_empty() || status.starts_with("Pulling from ") {
+        return None;
+    }
+    let is_done = status == "Already exists" || status.ends_with(" complete");
+    let event = image.part(id, if is_done { Mark::Done } else { Mark::Working }, status);
+    Some(match progress_detail.as_ref().filter(|it| it.total > 0) {
+        Some(sizes) => event.with_bytes(sizes.current.unsigned_abs(), sizes.total.unsigned_abs()),
+        None => event,
+    })
 }
 
 /// Adds a message to the sum of the layers, and shows that on the live view.

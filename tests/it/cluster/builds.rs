@@ -104,6 +104,12 @@ fn only_a_changed_build_is_loaded_and_rolled_out() {
         "{unchanged}"
     );
     assert_eq!(inspect(manager, &remote, ".Id"), task);
+    let events = compose(manager, "--progress json up -d --build", 0);
+    assert!(
+        events.lines().all(|it| serde_json::from_str::<serde_json::Value>(it).is_ok()),
+        "{events}"
+    );
+    assert!(events.contains(r#""text":"Building""#) && !events.contains("Recreate"), "{events}");
     // The second change returns to an older image in the builder's cache.
     for page in ["second", "first"] {
         fs::write(manager.dir.join("my source/page"), page).unwrap();

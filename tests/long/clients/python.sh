@@ -16,13 +16,22 @@ stage_ansible() {
   tasks=$(task_ids)
   expect 'changed=0 +unreachable=0 +failed=0' run_playbook
   expect "^$tasks$" task_ids
+  check_compose_modules
+}
+
+# The modules warn of each line that is no event, or that names an unknown kind of resource.
+check_compose_modules() {
+  local output
+  output=$(run_playbook compose-playbook.yaml 2>&1) || die "the playbook has failed: $output"
+  [[ ! $output =~ Cannot\ parse|Unknown\ resource|Docker\ compose: ]] || die "Ansible has warned: $output"
 }
 
 task_ids() { api_of 1 /tasks | jq -r 'map(.ID) | sort | join(" ")'; }
 
+# usage: run_playbook [FILE]
 run_playbook() {
   LC_ALL=C.UTF-8 ANSIBLE_HOME=$swarm_dir/ansible ANSIBLE_REMOTE_TMP=$swarm_dir/ansible/remote \
     timeout 600 ansible-playbook --inventory localhost, --connection local --diff \
     -e "cluster_dir=$swarm_dir docker_client=$DOCKER_CLIENT ansible_python_interpreter=$tools/ansible/bin/python" \
-    tests/long/clients/playbook.yaml </dev/null
+    -e "skep=$SKEP" "tests/long/clients/${1:-playbook.yaml}" </dev/null
 }

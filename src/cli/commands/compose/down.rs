@@ -16,11 +16,13 @@ use crate::context::Context;
 use crate::deploy::apply::{project_files, stop, volumes};
 use crate::deploy::cluster;
 use crate::deploy::deployed::Deployed;
-use crate::deploy::removal::list_removals;
+use crate::deploy::removal::{Removal, list_removals};
 use crate::deploy::revision;
 use crate::deploy::spec::{image_of, key_of, stack_of};
 use crate::deploy::wait::wait_until_stopped;
 use crate::error::{CliError, ignore_not_found, plain};
+use crate::images;
+use crate::json_progress::{Action, Resource};
 use crate::poll::Poller;
 
 /// How long the node may take to delete the removed containers of an image.
@@ -53,7 +55,23 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
             )?;
         }
     }
-    stop::remove(ctx, &project.name, &removed, args.timeout)?;
+    if args.dry_run {
+        preview(args, project, &removed, ctx)?;
+    } else {
+        remove(args, project, &removed, ctx)?;
+    }
+    let images = without_shared(images, &project.name, is_restored, ctx)?;
+    remove_images(ctx, &images, args.dry_run)
+}
+
+/// Removes the services, the objects that only they use, and their volumes if the user asks for that.
+fn remove(
+    args: &Down,
+    project: &Deployed,
+    removed: &[&Service],
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    stop::remove(ctx, &project.name, removed, args.timeout)?;
     // An interrupted command may have removed services whose containers still run.
     wait_until_stopped(ctx, &project.name, |id| project.services.iter().all(|it| it.id != id))?;
     let objects = list_removals(&ctx.client, &project.name)?;
@@ -62,7 +80,7 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
         revision::forget_refusal(&ctx.client, &project.name)?;
     }
     if args.volumes {
-        volumes::remove(ctx, project, &removed)?;
+        volumes::remove(ctx, project, removed, false)?;
     }
     if args.volumes && removed.len() == project.services.len() {
         project_files::store(&project.name, &<_>::default(), ctx)?;
@@ -72,8 +90,25 @@ pub(super) fn run(args: &Down, project: &Deployed, ctx: &mut Context) -> Result<
             ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
         }
     }
-    let images = without_shared(images, &project.name, is_restored, ctx)?;
-    remove_images(ctx, &images)
+    Ok(())
+}
+
+/// Says what [`remove`] would change.
+fn preview(
+    args: &Down,
+    project: &Deployed,
+    removed: &[&Service],
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    removed.iter().try_for_each(|service| Removal::of_service(service).preview(ctx))?;
+    let mut remaining: Vec<Service> = ctx.client.get("/services")?;
+    remaining.retain(|service| removed.iter().all(|it| it.id != service.id));
+    for object in list_removals(&ctx.client, &project.name)? {
+        if object.kind != "service" && !remaining.iter().any(|it| object.is_used_by(it)) {
+            object.preview(ctx)?;
+        }
+    }
+    if args.volumes { volumes::remove(ctx, project, removed, true) } else { Ok(()) }
 }
 
 /// Leaves out the images of other projects' services. A node refuses only to remove the image of a
@@ -144,7 +179,11 @@ fn images(
 }
 
 /// Acts on all nodes, because the next `up` would use any copy that remains.
-fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliError> {
+fn remove_images(
+    ctx: &mut Context,
+    names: &BTreeSet<String>,
+    is_dry_run: bool,
+) -> Result<(), CliError> {
     if names.is_empty() {
         return Ok(());
     }
@@ -153,8 +192,16 @@ fn remove_images(ctx: &mut Context, names: &BTreeSet<String>) -> Result<(), CliE
         let place = if node.id == own { String::new() } else { format!(" on {}", node.hostname) };
         let mut reported = BTreeSet::new();
         for name in names {
-            let (verb, reason) = match remove_image(&node.client, name) {
-                Ok(()) => ("Removing", Problem::default()),
+            let result = match is_dry_run {
+                true if images::inspect(&node.client, name).is_none() => continue,
+                true => Ok(()),
+                false => remove_image(&node.client, name),
+            };
+            let (verb, reason) = match result {
+                Ok(()) => {
+                    ctx.emit(Resource::new("image", name).change(Action::Remove))?;
+                    (if is_dry_run { "Would remove" } else { "Removing" }, Problem::default())
+                }
                 Err(CliError::Daemon { status: 403 | 409, problem, .. }) => {
                     ("Keeping", problem.prefixed(": "))
                 }

@@ -1,4 +1,4 @@
-//! `compose start` and `restart`. They keep the definitions that the cluster has.
+//! `compose start`, `stop` and `restart`. They keep the definitions that the cluster has.
 
 use skep_base::collections::BTreeSet;
 use skep_compose::diagnostic::Diagnostics;
@@ -7,7 +7,7 @@ use skep_compose::stack::Defaults;
 use skep_model::engine::service::Service;
 use skep_model::problem::Problem;
 
-use crate::args::compose::{Restart, Start};
+use crate::args::compose::{Restart, Start, Stop};
 use crate::context::Context;
 use crate::deploy::apply::rollout::Rollout;
 use crate::deploy::apply::{files, stop};
@@ -29,8 +29,9 @@ pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Resu
     let goal = if args.wait { Goal::Healthy } else { Goal::Started };
     startable(project, &names)?;
     let timeout = args.wait_timeout.filter(|seconds| *seconds > 0);
-    roll_out(ctx, project, &names, DeployOptions { goal, timeout, ..<_>::default() })?;
-    if args.wait {
+    let options = DeployOptions { goal, timeout, dry_run: args.dry_run, ..<_>::default() };
+    roll_out(ctx, project, &names, options)?;
+    if args.wait && !args.dry_run {
         paused::check_none(&ctx.client, &project.name, &Vec::from_iter(names))?;
     }
     Ok(())
@@ -50,6 +51,13 @@ pub(super) fn start_named(
     )
 }
 
+pub(super) fn stop(args: &Stop, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    if args.dry_run {
+        return stop::preview(ctx, &project.selected());
+    }
+    stop::stop(ctx, &project.name, project.selected(), args.timeout)
+}
+
 pub(super) fn restart(
     args: &Restart,
     project: &Deployed,
@@ -67,10 +75,15 @@ pub(super) fn restart(
     });
     let mut services = startable(project, &names)?;
     services.retain(|it| it.runs().is_none());
-    if args.timeout.is_some() {
+    if args.timeout.is_some() && !args.dry_run {
         stop::stop(ctx, &project.name, services, args.timeout)?;
     }
-    let options = DeployOptions { goal: Goal::Started, restarted: names.clone(), ..<_>::default() };
+    let options = DeployOptions {
+        goal: Goal::Started,
+        restarted: names.clone(),
+        dry_run: args.dry_run,
+        ..<_>::default()
+    };
     roll_out(ctx, project, &names, options)
 }
 
@@ -134,7 +147,9 @@ fn roll_out(
     let starting =
         names.iter().filter(|name| options.restarted.contains(*name) || is_stopped(name));
     let directory = deployed.file.as_ref().map(|it| it.directory.as_path());
-    files::refresh(&deployed.name, directory, &starting.cloned().collect(), ctx)?;
+    if !options.dry_run {
+        files::refresh(&deployed.name, directory, &starting.cloned().collect(), ctx)?;
+    }
     start_in_order(ctx, &deployed.name, names, options)
 }
 
@@ -162,6 +177,22 @@ fn start_in_order(
     load::report(diagnostics)?;
     let defaults = Defaults::Compose;
     restarts::add(&mut services, &snapshot, defaults, &options);
+    if options.dry_run {
+        return services.iter().try_for_each(|service| preview(service, &options, ctx));
+    }
     let plan = Plan { stack: project.to_owned(), defaults, services, ..Plan::default() };
     Rollout::new(&plan, &options).run(ctx, &mut |_| Ok(true))
+}
+
+fn preview(
+    service: &ServicePlan,
+    options: &DeployOptions,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let name = service.name();
+    if service.needs_write() {
+        let verb = if options.restarted.contains(name) { "restart" } else { "start" };
+        ctx.print_line(&format!("Would {verb} service {name}"))?;
+    }
+    ctx.emit(service.events())
 }

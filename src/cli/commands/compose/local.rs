@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
+use skep_model::engine::state::RunState;
 use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
@@ -17,6 +18,7 @@ use crate::deploy::cluster;
 use crate::deploy::deployed::{Deployed, is_of_service, name_of};
 use crate::deploy::spec::{dependencies, key_of};
 use crate::error::{CliError, plain};
+use crate::json_progress::{Action, Resource};
 use crate::poll::Poller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,6 +35,9 @@ pub(super) fn fall_back(command: &ComposeCommand, ctx: &mut Context) -> Result<(
         (true, false) => "the swarm has no leader",
         _ => return Ok(()),
     };
+    if super::is_dry_run(command) {
+        return Err(plain(format!("--dry-run needs a manager with a leader, but {cause}")));
+    }
     ctx.client = ctx.client.with_local_view();
     ctx.print_error(&format!(
         "WARNING: {cause}, so this covers only the containers on {}",
@@ -47,7 +52,7 @@ pub(super) fn stop(
 ) -> Result<(), CliError> {
     for service in in_order(project, ctx)?.into_iter().rev() {
         hooks::before_stop(ctx, &service.spec)?;
-        post(project, service, "stop", timeout, ctx)?;
+        post(project, service, Action::Stop, timeout, ctx)?;
     }
     Ok(())
 }
@@ -59,7 +64,7 @@ pub(super) fn restart(
 ) -> Result<(), CliError> {
     for service in in_order(project, ctx)? {
         hooks::before_stop(ctx, &service.spec)?;
-        post(project, service, "restart", timeout, ctx)?;
+        post(project, service, Action::Restart, timeout, ctx)?;
         hooks::run(ctx, &service.spec, Hook::PostStart, &[])?;
     }
     Ok(())
@@ -85,7 +90,7 @@ pub(super) fn start(
         if is_needed(Condition::Completed) {
             continue;
         }
-        post(project, service, "start", None, ctx)?;
+        post(project, service, Action::Start, None, ctx)?;
         hooks::run(ctx, &service.spec, Hook::PostStart, &before)?;
         if wait || is_needed(Condition::Healthy) {
             wait_until_healthy(project, service, deadline, ctx)?;
@@ -125,7 +130,7 @@ fn in_order<'a>(project: &'a Deployed, ctx: &mut Context) -> Result<Vec<&'a Serv
 fn post(
     project: &Deployed,
     service: &Service,
-    action: &str,
+    action: Action,
     timeout: Option<u64>,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
@@ -137,7 +142,21 @@ fn post(
         names.push(service.spec.name.clone());
     }
     let seconds = timeout.map(|it| it.to_string()).unwrap_or_default();
-    post_each(&names, &format!("{action}?t={seconds}"), ctx)
+    let is_running = |state| matches!(state, RunState::Running | RunState::Paused);
+    let route = match action {
+        Action::Start => "start",
+        Action::Stop => "stop",
+        _ => "restart",
+    };
+    // A start changes only a stopped container, and a stop only a running one.
+    containers.retain(|it| {
+        action == Action::Restart || is_running(it.0.state) == (action == Action::Stop)
+    });
+    let changed =
+        Vec::from_iter(containers.iter().map(|it| Resource::new("container", &name_of(&it.0))));
+    ctx.emit(changed.iter().map(|container| container.begin(action)))?;
+    post_each(&names, &format!("{route}?t={seconds}"), ctx)?;
+    ctx.emit(changed.iter().map(|container| container.end(action)))
 }
 
 fn wait_until_healthy(

@@ -25,12 +25,13 @@ mod standby;
 mod up;
 mod update;
 
-use crate::args::compose::{Compose, ComposeCommand, Up, Update};
+use crate::args::compose::{Compose, ComposeCommand, Down, Pull, Restart, Start, Stop, Up, Update};
+use crate::args::compose_containers::Create;
 use crate::context::{Context, Destination};
-use crate::deploy::apply::stop;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::load::LoadOptions;
 use crate::error::{CliError, plain};
+use crate::json_progress;
 use crate::live_view::{self, Style};
 use crate::parse::value;
 
@@ -44,6 +45,18 @@ pub(crate) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
         project_directory: args.project_directory,
         ..LoadOptions::default()
     };
+    let variable = |name: &str| std::env::var(name).unwrap_or_default();
+    let progress = args.progress.unwrap_or_else(|| variable("COMPOSE_PROGRESS"));
+    let ansi = args.ansi.unwrap_or_else(|| variable("COMPOSE_ANSI"));
+    let mut style = style(&progress, &ansi, &variable);
+    style.has_colour &= !matches!(args.command, ComposeCommand::Up(Up { no_color: true, .. }));
+    live_view::set_style(style);
+    let uses_stdout = value::boolean(&variable("COMPOSE_STATUS_STDOUT")) == Ok(true);
+    ctx.progress = progress_destination(&progress, uses_stdout);
+    if ctx.progress == Destination::Events {
+        let is_dry_run = args.dry_run || is_dry_run(&args.command);
+        json_progress::enable(json_progress::Settings { is_dry_run, uses_stdout });
+    }
     let is_allowed = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '-' | '_');
     if let Some(name) = files.name.as_ref().filter(|name| !name.chars().all(is_allowed)) {
         return Err(plain(format!(
@@ -53,21 +66,7 @@ pub(crate) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
     if args.compatibility {
         ctx.print_error("WARNING: --compatibility has no effect")?;
     }
-    let variable = |name: &str| std::env::var(name).unwrap_or_default();
-    let progress = args.progress.unwrap_or_else(|| variable("COMPOSE_PROGRESS"));
-    let ansi = args.ansi.unwrap_or_else(|| variable("COMPOSE_ANSI"));
-    let mut style = style(&progress, &ansi, &variable);
-    style.has_colour &= !matches!(args.command, ComposeCommand::Up(Up { no_color: true, .. }));
-    live_view::set_style(style);
-    ctx.progress = progress_destination(&progress, &variable);
-    let command = match args.command {
-        command if !args.dry_run => command,
-        ComposeCommand::Create(args) => dry_run(up::for_create(args)),
-        ComposeCommand::Scale(args) => dry_run(up::for_scale(args)),
-        ComposeCommand::Up(args) => dry_run(args),
-        ComposeCommand::Update(args) => ComposeCommand::Update(Update { dry_run: true, ..args }),
-        _ => return Err(plain("--dry-run works only with up, update, create and scale")),
-    };
+    let command = if args.dry_run { as_dry_run(args.command)? } else { args.command };
     local::fall_back(&command, ctx)?;
     if ctx.client.has_local_view() {
         return dispatch_locally(command, files, ctx);
@@ -81,7 +80,6 @@ pub(crate) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
 const fn has_live_view(command: &ComposeCommand) -> bool {
     use ComposeCommand as C;
     match command {
-        C::Up(Up { dry_run, .. }) | C::Update(Update { dry_run, .. }) => !*dry_run,
         C::Create(_)
         | C::Down(_)
         | C::Kill(_)
@@ -89,9 +87,49 @@ const fn has_live_view(command: &ComposeCommand) -> bool {
         | C::Restart(_)
         | C::Scale(_)
         | C::Start(_)
-        | C::Stop(_) => true,
+        | C::Stop(_)
+        | C::Up(_)
+        | C::Update(_) => !is_dry_run(command),
         _ => false,
     }
+}
+
+const fn is_dry_run(command: &ComposeCommand) -> bool {
+    use ComposeCommand as C;
+    match command {
+        C::Create(Create { dry_run, .. })
+        | C::Down(Down { dry_run, .. })
+        | C::Pull(Pull { dry_run, .. })
+        | C::Restart(Restart { dry_run, .. })
+        | C::Start(Start { dry_run, .. })
+        | C::Stop(Stop { dry_run, .. })
+        | C::Up(Up { dry_run, .. })
+        | C::Update(Update { dry_run, .. }) => *dry_run,
+        _ => false,
+    }
+}
+
+/// Applies a `--dry-run` that stands before the command.
+fn as_dry_run(command: ComposeCommand) -> Result<ComposeCommand, CliError> {
+    use ComposeCommand as C;
+    let dry_run = true;
+    Ok(match command {
+        C::Create(args) => C::Create(Create { dry_run, ..args }),
+        C::Down(args) => C::Down(Down { dry_run, ..args }),
+        C::Pull(args) => C::Pull(Pull { dry_run, ..args }),
+        C::Restart(args) => C::Restart(Restart { dry_run, ..args }),
+        C::Scale(args) => C::Up(Up { dry_run, ..up::for_scale(args) }),
+        C::Start(args) => C::Start(Start { dry_run, ..args }),
+        C::Stop(args) => C::Stop(Stop { dry_run, ..args }),
+        C::Up(args) => C::Up(Up { dry_run, ..args }),
+        C::Update(args) => C::Update(Update { dry_run, ..args }),
+        _ => {
+            return Err(plain(
+                "--dry-run works only with create, down, pull, restart, scale, start, stop, up and \
+                 update",
+            ));
+        }
+    })
 }
 
 fn dispatch_locally(
@@ -116,10 +154,6 @@ fn dispatch_locally(
     }
 }
 
-fn dry_run(args: Up) -> ComposeCommand {
-    ComposeCommand::Up(Up { dry_run: true, ..args })
-}
-
 fn style(progress: &str, ansi: &str, variable: &dyn Fn(&str) -> String) -> Style {
     let is_live = match (progress, ansi) {
         ("plain" | "json", _) | (_, "never") => Some(false),
@@ -129,10 +163,11 @@ fn style(progress: &str, ansi: &str, variable: &dyn Fn(&str) -> String) -> Style
     Style { is_live, has_colour: variable("NO_COLOR").is_empty() }
 }
 
-fn progress_destination(progress: &str, variable: &dyn Fn(&str) -> String) -> Destination {
+fn progress_destination(progress: &str, uses_stdout: bool) -> Destination {
     match progress {
         "quiet" | "none" => Destination::Nowhere,
-        _ if value::boolean(&variable("COMPOSE_STATUS_STDOUT")) == Ok(true) => Destination::Stdout,
+        "json" => Destination::Events,
+        _ if uses_stdout => Destination::Stdout,
         _ => Destination::Stderr,
     }
 }
@@ -197,8 +232,7 @@ fn dispatch(
             lifecycle::start(&args, &find(files, &args.services)?, progress)
         }
         ComposeCommand::Stop(args) => {
-            let project = find(files, &args.services)?;
-            stop::stop(progress, &project.name, project.selected(), args.timeout)
+            lifecycle::stop(&args, &find(files, &args.services)?, progress)
         }
         ComposeCommand::Up(args) => up::run(&args, files, progress),
         ComposeCommand::Update(args) => match &args.from {

@@ -6,13 +6,14 @@ use skep_base::collections::BTreeMap;
 use skep_compose::load::Need;
 use skep_compose::node::Node;
 use skep_compose::stack::ResolveImage;
+use skep_model::engine::image::DistributionInspect;
 use skep_model::engine::system::SystemVersion;
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::has_tag;
 
 use crate::args::compose::Pull;
 use crate::args::image::Pull as ImagePull;
-use crate::client::encode;
+use crate::client::{Client, encode};
 use crate::context::{Context, Destination};
 use crate::credentials::registry_auth;
 use crate::deploy::load::LoadOptions;
@@ -20,7 +21,8 @@ use crate::deploy::options::parse_pull_policy;
 use crate::deploy::plan::variants::manifest_for;
 use crate::deploy::select::load_project;
 use crate::error::{self, CliError};
-use crate::images::{self, Stored};
+use crate::images::{self, RegistryWait, Stored};
+use crate::json_progress::{Action, Resource};
 use crate::live_view::{self, Mark};
 
 pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Result<(), CliError> {
@@ -52,7 +54,10 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
     let mut has_failed = false;
     for ((name, Reverse(platform)), keys) in images {
         let platform = platform.and_then(Platform::parse);
-        let result = pull(name, platform, args.quiet, &mut ctx.for_pull(keys.clone()));
+        let result = match args.dry_run {
+            true => preview(name, platform, ctx),
+            false => pull_with_events(name, platform, args.quiet, &mut ctx.for_pull(keys.clone())),
+        };
         let (mark, state) =
             if result.is_ok() { (Mark::Done, "Pulled") } else { (Mark::Failed, "Failed") };
         keys.iter().for_each(|key| live_view::advance(key, mark, state));
@@ -65,6 +70,54 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
     if has_failed && !args.ignore_pull_failures { Err(CliError::Reported) } else { Ok(()) }
 }
 
+/// Asks the registry whether a pull would change the node's image.
+fn preview(name: &str, platform: Option<Platform>, ctx: &mut Context) -> Result<(), CliError> {
+    let client = with_login(name, ctx)?;
+    let manifest = platform.map(|it| select_manifest(&client, name, &it)).transpose()?.flatten();
+    let digest = match manifest {
+        Some(manifest) => manifest.rsplit('@').next().unwrap_or_default().to_owned(),
+        None => {
+            let (image, wait) =
+                (encode(&images::with_tag(name)), RegistryWait::Always.parameter('?'));
+            let path = format!("/distribution/{image}/json{wait}");
+            client.get::<DistributionInspect>(&path)?.descriptor.digest
+        }
+    };
+    let own = images::inspect(&client, name).unwrap_or_default().repo_digests;
+    if own.iter().any(|it| it.ends_with(&digest)) {
+        return ctx.print_line(&format!("Image {name} is up to date"));
+    }
+    ctx.print_line(&format!("Would pull image {name}"))?;
+    ctx.emit(Resource::new("image", name).change(Action::Pull))
+}
+
+/// Compose announces every pull. Here, that of a present image has only the events of what changes.
+fn pull_with_events(
+    name: &str,
+    platform: Option<Platform>,
+    quiet: bool,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if !ctx.has_events() {
+        return pull(name, platform, quiet, ctx);
+    }
+    let image = Resource::new("image", name);
+    let image_id = |ctx: &Context| images::inspect(&ctx.client, name).map(|it| it.id);
+    let old_id = image_id(ctx);
+    ctx.emit(old_id.is_none().then(|| image.begin(Action::Pull)))?;
+    ctx.pulled_image = Some(image.clone());
+    pull(name, platform, quiet, ctx)?;
+    // The node may have had all layers of the new image.
+    if let Some(id) = image_id(ctx).filter(|id| old_id.as_ref() != Some(id)) {
+        let id = format!("{:.12}", id.trim_start_matches("sha256:"));
+        ctx.emit([
+            image.part(&id, Mark::Working, "Downloading"),
+            image.part(&id, Mark::Done, "Download complete"),
+        ])?;
+    }
+    ctx.emit([image.end(Action::Pull)])
+}
+
 /// Pulls what `up` would select for a service with this image and `platform`.
 fn pull(
     name: &str,
@@ -73,11 +126,8 @@ fn pull(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     if let Some(platform) = platform {
-        let login = registry_auth::header_or_warn(ctx, name)?;
-        let client = ctx.client.with_registry_auth(login.as_deref());
-        let built = client.get::<SystemVersion>("/version")?.arch;
-        let host = Platform::for_binary(&built, &client.brief_info()?.architecture);
-        if let Some(manifest) = manifest_for(&client, &images::with_tag(name), &host, &platform)? {
+        let client = with_login(name, ctx)?;
+        if let Some(manifest) = select_manifest(&client, name, &platform)? {
             images::pull_pinned(&client, &manifest, ctx)?;
             if !name.contains('@') {
                 images::move_tag(&client, &manifest)?;
@@ -86,4 +136,20 @@ fn pull(
         }
     }
     images::pull(&ImagePull { quiet, image: name.to_owned(), ..<_>::default() }, Stored::Trust, ctx)
+}
+
+fn with_login(image: &str, ctx: &mut Context) -> Result<Client, CliError> {
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    Ok(ctx.client.with_registry_auth(login.as_deref()))
+}
+
+/// The manifest for `platform`, if a plain pull would give the node another one.
+fn select_manifest(
+    client: &Client,
+    name: &str,
+    platform: &Platform,
+) -> Result<Option<String>, CliError> {
+    let built = client.get::<SystemVersion>("/version")?.arch;
+    let host = Platform::for_binary(&built, &client.brief_info()?.architecture);
+    manifest_for(client, &images::with_tag(name), &host, platform)
 }

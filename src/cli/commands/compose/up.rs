@@ -27,6 +27,7 @@ pub(super) fn for_create(args: Create) -> Up {
     Up {
         no_start: true,
         build: args.build,
+        dry_run: args.dry_run,
         force_recreate: args.force_recreate,
         no_build: args.no_build,
         no_recreate: args.no_recreate,
@@ -60,7 +61,9 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     let named = full_names(&stack, &args.services);
     build::set_output(&mut stack, args.quiet_build, true);
     let is_recreated = |it: &String| {
-        if named.contains(it) { args.force_recreate } else { args.always_recreate_deps }
+        // A dry run does not remove the services whose anonymous volumes are renewed.
+        let is_forced = args.force_recreate || (args.renew_anon_volumes && args.dry_run);
+        if named.contains(it) { is_forced } else { args.always_recreate_deps }
     };
     let mut options = DeployOptions {
         goal,

@@ -1,4 +1,5 @@
-//! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, or in plain lines.
+//! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, in plain
+//! lines, or as JSON events.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::stack::Defaults;
@@ -7,10 +8,12 @@ use skep_model::dependency::Condition;
 use crate::context::{Context, columns};
 use crate::deploy::options::{DeployOptions, Goal};
 use crate::deploy::plan::Plan;
+use crate::deploy::plan::events::ContainerChange;
 use crate::deploy::plan::services::ServicePlan;
 use crate::deploy::spec::row_name;
 use crate::deploy::wait::progress::Progress;
 use crate::error::CliError;
+use crate::json_progress::Event;
 use crate::live_view::{self, Mark};
 use crate::output::screen::Screen;
 use crate::output::task_pull;
@@ -21,6 +24,8 @@ pub(super) struct Display<'a> {
     options: &'a DeployOptions,
     /// The messages that were printed and must not be repeated.
     announced: BTreeSet<String>,
+    /// The services whose last JSON events were written.
+    concluded: BTreeSet<&'a str>,
     screen: Screen,
 }
 
@@ -36,9 +41,22 @@ fn verbs(service: &ServicePlan) -> (&'static str, &'static str) {
     }
 }
 
+/// Writes the JSON events that `select` returns for each container of the service.
+fn emit(
+    ctx: &Context,
+    service: &ServicePlan,
+    select: impl Fn(&ContainerChange) -> Vec<Event>,
+) -> Result<(), CliError> {
+    if !ctx.has_events() {
+        return Ok(());
+    }
+    ctx.emit(service.container_changes().iter().flat_map(select))
+}
+
 impl<'a> Display<'a> {
     pub(super) fn new(plan: &'a Plan, options: &'a DeployOptions) -> Self {
-        Self { plan, options, announced: BTreeSet::new(), screen: Screen::default() }
+        let (announced, concluded) = (BTreeSet::new(), BTreeSet::new());
+        Self { plan, options, announced, concluded, screen: Screen::default() }
     }
 
     fn row(&self, name: &'a str) -> &'a str {
@@ -70,7 +88,20 @@ impl<'a> Display<'a> {
             }
             _ => format!("{working} service {name}"),
         };
+        emit(ctx, service, ContainerChange::before_write)?;
         self.print(ctx, &line)
+    }
+
+    pub(super) fn written(
+        &mut self,
+        ctx: &Context,
+        service: &'a ServicePlan,
+    ) -> Result<(), CliError> {
+        emit(ctx, service, ContainerChange::after_write)?;
+        if self.options.goal == Goal::Written && self.concluded.insert(service.name()) {
+            emit(ctx, service, ContainerChange::on_success)?;
+        }
+        Ok(())
     }
 
     /// `is_underway` says that the dependency has not met the condition at a first look.
@@ -95,8 +126,26 @@ impl<'a> Display<'a> {
         Ok(())
     }
 
-    pub(super) fn failed(&self, ctx: &Context, name: &'a str, state: &str) {
+    pub(super) fn failed(&self, ctx: &Context, name: &'a str, state: &str) -> Result<(), CliError> {
         ctx.show(self.row(name), Mark::Failed, state);
+        let mut named = self.plan.services.iter().filter(|service| service.name() == name);
+        named.try_for_each(|service| emit(ctx, service, |container| container.on_failure(state)))
+    }
+
+    /// Writes the last JSON events of the services that have converged or failed.
+    fn conclude(&mut self, ctx: &Context, all: &BTreeMap<&str, Progress>) -> Result<(), CliError> {
+        for service in &self.plan.services {
+            let Some(progress) = all.get(service.name()) else { continue };
+            let has_settled = progress.converged || progress.failure.is_some();
+            if !has_settled || !self.concluded.insert(service.name()) {
+                continue;
+            }
+            match progress.failure {
+                Some(_) => emit(ctx, service, |container| container.on_failure("Failed"))?,
+                None => emit(ctx, service, ContainerChange::on_success)?,
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn draw(
@@ -106,6 +155,9 @@ impl<'a> Display<'a> {
     ) -> Result<(), CliError> {
         if self.options.goal == Goal::Written {
             return Ok(());
+        }
+        if ctx.has_events() {
+            return self.conclude(ctx, all);
         }
         if ctx.has_live_view() {
             for service in &self.plan.services {

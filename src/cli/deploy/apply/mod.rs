@@ -8,7 +8,7 @@ pub(crate) mod hooks;
 pub(crate) mod project_files;
 pub(crate) mod replacement;
 pub(crate) mod rollout;
-mod standbys;
+pub(super) mod standbys;
 pub(crate) mod stop;
 pub(crate) mod volumes;
 
@@ -30,6 +30,7 @@ use super::wait::wait_until_stopped;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::images::move_tags;
+use crate::json_progress::{Action, Resource};
 use crate::live_view::Mark;
 use crate::message::{own_name, with_own_names};
 
@@ -136,6 +137,7 @@ fn create_networks(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
         ctx.print_step(&format!("Creating network {}", network.name))?;
         let created = ctx.client.post("/networks/create", network);
         created.map_err(failed_to("create", "network", &network.name))?;
+        ctx.emit(Resource::new("network", &network.name).change(Action::Create))?;
     }
     Ok(())
 }
@@ -151,6 +153,7 @@ fn create_payloads(
         ctx.print_step(&format!("Creating {kind} {}", spec.name))?;
         let created = ctx.client.post_json::<Created>(&format!("/{kind}s/create"), spec);
         ids.insert(spec.name.clone(), created.map_err(failed_to("create", kind, &spec.name))?.id);
+        ctx.emit(Resource::new(kind, &spec.name).change(Action::Create))?;
     }
     Ok(ids)
 }
@@ -161,6 +164,7 @@ fn relabel_payloads(ctx: &mut Context, plan: &Plan) -> Result<(), CliError> {
             ctx.print_step(&format!("Updating {kind} {}", spec.name))?;
             let path = format!("/{kind}s/{id}/update?version={}", version.index);
             ctx.client.post(&path, spec).map_err(failed_to("update", kind, &spec.name))?;
+            ctx.emit(Resource::new(kind, &spec.name).change(Action::Recreate))?;
         }
     }
     Ok(())

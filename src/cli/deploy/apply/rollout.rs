@@ -169,7 +169,7 @@ impl<'a> Rollout<'a> {
             }
             for (name, progress) in affected {
                 progress.failure = Some(finding.as_failure());
-                self.display.failed(ctx, name, "Port in use");
+                self.display.failed(ctx, name, "Port in use")?;
             }
         }
         Ok(())
@@ -264,7 +264,7 @@ impl<'a> Rollout<'a> {
                 }
                 Readiness::Blocked(reason) => {
                     self.create_stopped(ctx, service)?;
-                    self.display.failed(ctx, service.name(), "Blocked");
+                    self.display.failed(ctx, service.name(), "Blocked")?;
                     self.skipped.insert(service.name(), reason);
                 }
             }
@@ -331,7 +331,7 @@ impl<'a> Rollout<'a> {
             }
             Some(_) => {}
         }
-        Ok(())
+        self.display.written(ctx, service)
     }
 
     /// As in Compose, an awaited dependency that no service requires may fail, except with `--wait`.

@@ -24,6 +24,7 @@ use crate::deploy::plan::Plan;
 use crate::deploy::plan::services::ServicePlan;
 use crate::deploy::spec::mounts;
 use crate::error::{CliError, plain};
+use crate::json_progress::{Action, Event, Resource};
 use crate::output::architecture;
 use crate::output::standby::{
     explain_exclusions, explain_lease, explain_left_out, warn_if_no_failover, warn_if_stalled,
@@ -80,6 +81,7 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
             ctx.print_note(
                 &Problem::new(format!("Adding {name} to the project's standby")).about(name),
             )?;
+            ctx.emit(creation(name))?;
         }
         let is_new = |name: &DataName| plan.services.iter().any(|it| it.adds_mount(name));
         explain_left_out(
@@ -122,10 +124,10 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
                 (other.data.first().cloned().unwrap_or_default(), vec![name.clone()]);
             (request.node, request.settings) = (other.node_id.clone(), other.settings.clone());
             ctx.client.post(PATH, &request).map_err(after_deploy)?;
+            ctx.emit(creation(name))?;
             continue;
         }
-        existing
-            .retain(|it| it.covers(name) && it.state != StandbyState::Removing && !it.node_removed);
+        existing.retain(|it| protects(it, name));
         if let Some((first, settings)) = applied
             .iter()
             .find(|(first, _): &&(&DataName, _)| existing.iter().any(|it| it.covers(first)))
@@ -139,17 +141,9 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         }
         existing.iter().try_for_each(|it| warn_if_stalled(it, ctx))?;
         applied.push((name, request.settings.clone()));
-        let start_alone_after = existing.first().and_then(|it| it.settings.start_alone_after);
-        let kept = json::StandbySettings { start_alone_after, ..<_>::default() };
-        let wanted = Settings::from(&request.settings.or(&kept));
-        let wanted = Settings { max_age: Some(wanted.max_age()), ..wanted };
-        existing.retain(|it| {
-            request.node.is_empty()
-                || [&it.node_id, &it.node_name, &it.holder_id, &it.holder_name]
-                    .contains(&&request.node)
-        });
-        if existing.first().is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
-        {
+        let wanted = wanted_settings(&request, &existing);
+        existing.retain(|it| is_on_requested_node(it, &request));
+        if is_satisfied(existing.first(), wanted) {
             continue;
         }
         let Some(holder) = await_claim(name, start, ctx)? else {
@@ -163,6 +157,7 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         let verb = if existing.is_empty() { "Creating" } else { "Updating" };
         ctx.print_note(&Problem::new(format!("{verb} standby of {name}")).about(name))?;
         ctx.client.post(PATH, &request).map_err(after_deploy)?;
+        ctx.emit(creation(name))?;
         let (delay, mut added) = (request.settings.failover_after, fetch(&ctx.client)?);
         added.retain(|it| it.covers(name) && it.settings.failover_after == delay);
         if let Some(standby) = added.first() {
@@ -176,6 +171,53 @@ fn add_requested(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliE
         }
     }
     Ok(())
+}
+
+/// Writes the JSON events of a dry run for the standbys that the file would add or change.
+pub(crate) fn preview(plan: &Plan, ctx: &Context) -> Result<(), CliError> {
+    let requested = Vec::from_iter(plan.services.iter().flat_map(|it| &it.desired.standbys));
+    if !ctx.has_events() || requested.is_empty() || ctx.client.get::<Vec<Node>>("/nodes")?.len() < 2
+    {
+        return Ok(());
+    }
+    let all = fetch(&ctx.client)?;
+    for (index, Standby { request, .. }) in requested.iter().enumerate() {
+        let mut existing = all.clone();
+        existing.retain(|it| protects(it, &request.name));
+        // Data that is copied together gets the settings of its first request.
+        let mut earlier = requested[..index].iter().map(|it| &it.request.name);
+        let is_decided = earlier.any(|name| existing.iter().any(|it| it.covers(name)));
+        let on_node = existing.iter().find(|it| is_on_requested_node(it, request));
+        if !is_decided && !is_satisfied(on_node, wanted_settings(request, &existing)) {
+            ctx.emit(creation(&request.name))?;
+        }
+    }
+    Ok(())
+}
+
+fn creation(name: &DataName) -> [Event; 2] {
+    Resource::new("standby", name.as_str()).change(Action::Create)
+}
+
+fn protects(standby: &json::Standby, name: &DataName) -> bool {
+    standby.covers(name) && standby.state != StandbyState::Removing && !standby.node_removed
+}
+
+fn is_on_requested_node(standby: &json::Standby, request: &json::StandbyRequest) -> bool {
+    let json::Standby { node_id, node_name, holder_id, holder_name, .. } = standby;
+    request.node.is_empty() || [node_id, node_name, holder_id, holder_name].contains(&&request.node)
+}
+
+/// The request's settings with their defaults. An existing standby keeps its `start_alone_after`.
+fn wanted_settings(request: &json::StandbyRequest, existing: &[json::Standby]) -> Settings {
+    let start_alone_after = existing.first().and_then(|it| it.settings.start_alone_after);
+    let kept = json::StandbySettings { start_alone_after, ..<_>::default() };
+    let wanted = Settings::from(&request.settings.or(&kept));
+    Settings { max_age: Some(wanted.max_age()), ..wanted }
+}
+
+fn is_satisfied(standby: Option<&json::Standby>, wanted: Settings) -> bool {
+    standby.is_some_and(|it| it.can_copy && Settings::from(&it.settings) == wanted)
 }
 
 /// Adds the stack's standbys again, so that they exclude the mounts with `standby: false`.

@@ -7,9 +7,10 @@ use crate::client::{Client, Payload, services};
 use crate::context::Context;
 use crate::deploy::cluster;
 use crate::deploy::removal::Removal;
-use crate::deploy::spec::{dependencies, row_name};
+use crate::deploy::spec::{containers, dependencies, row_name};
 use crate::deploy::wait::wait_until_stopped;
 use crate::error::CliError;
+use crate::json_progress::{Action, Resource};
 use crate::live_view::Mark;
 
 /// The services, and the containers of each, that a timeout stops at once. The others wait.
@@ -24,6 +25,8 @@ pub(crate) fn stop(
     services: Vec<&Service>,
     timeout: Option<u64>,
 ) -> Result<(), CliError> {
+    let stopping = running_containers(&services);
+    ctx.emit(stopping.iter().map(|container| container.begin(Action::Stop)))?;
     shut_down(
         ctx,
         project,
@@ -37,7 +40,22 @@ pub(crate) fn stop(
             })
             .or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
         },
-    )
+    )?;
+    ctx.emit(stopping.iter().map(|container| container.end(Action::Stop)))
+}
+
+/// Says what [`stop`] would change.
+pub(crate) fn preview(ctx: &mut Context, services: &[&Service]) -> Result<(), CliError> {
+    for service in services.iter().filter(|service| !service.spec.stopped) {
+        ctx.print_line(&format!("Would stop service {}", service.spec.name))?;
+    }
+    ctx.emit(running_containers(services).iter().flat_map(|it| it.change(Action::Stop)))
+}
+
+/// The containers of the services that have not been stopped.
+fn running_containers(services: &[&Service]) -> Vec<Resource> {
+    let running = services.iter().filter(|service| !service.spec.stopped);
+    running.flat_map(|service| containers(&service.spec)).collect()
 }
 
 /// Removes the services, each after its dependents, and waits for their tasks.

@@ -21,6 +21,7 @@ use crate::deploy::cluster::Cluster;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::spec::{SLOT, is_unnamed, mounts, stack_of};
 use crate::error::{CliError, plain};
+use crate::json_progress::{Action, Resource};
 use crate::poll::Poller;
 
 /// How long to wait for a node to delete the stopped containers, and then to report the removals.
@@ -41,6 +42,8 @@ struct Selection {
     by_label: bool,
     /// The claims on binds stay as they are.
     keeps_binds: bool,
+    /// The volumes are only listed, and the services count as removed although they still exist.
+    is_dry_run: bool,
 }
 
 impl Selection {
@@ -105,8 +108,10 @@ pub(crate) fn remove(
     ctx: &mut Context,
     project: &Deployed,
     removed: &[&Service],
+    is_dry_run: bool,
 ) -> Result<(), CliError> {
-    remove_selection(ctx, &project.name, &Selection::new(project, removed))
+    let selection = Selection { is_dry_run, ..Selection::new(project, removed) };
+    remove_selection(ctx, &project.name, &selection)
 }
 
 /// Removes only the volumes that have no name in the file. The services must be gone.
@@ -129,7 +134,10 @@ fn remove_selection(
     project: &str,
     selection: &Selection,
 ) -> Result<(), CliError> {
-    let cluster = Cluster::fetch(&ctx.client, project)?;
+    let mut cluster = Cluster::fetch(&ctx.client, project)?;
+    if selection.is_dry_run {
+        cluster.services.retain(|service| !selection.services.contains(&service.spec.name));
+    }
     let user_of = |name: &str| {
         cluster.copies(name).flat_map(|it| &it.services).find(|it| cluster.service(it).is_some())
     };
@@ -163,11 +171,13 @@ fn remove_selection(
                 )?;
                 continue;
             }
-            ctx.print_note(
-                &Problem::new(format!("Removing volume {name} on {host}")).about(&name),
-            )?;
-            match delete(&client, &name) {
-                Ok(()) => deleted.push((DataName::new(name), &node.id)),
+            let verb = if selection.is_dry_run { "Would remove" } else { "Removing" };
+            ctx.print_note(&Problem::new(format!("{verb} volume {name} on {host}")).about(&name))?;
+            match if selection.is_dry_run { Ok(()) } else { delete(&client, &name) } {
+                Ok(()) => {
+                    ctx.emit(Resource::new("volume", &name).change(Action::Remove))?;
+                    deleted.push((DataName::new(name), &node.id));
+                }
                 Err(error) => {
                     let operation = format!("cannot remove volume {name} on {host}: ");
                     errors.push(error.problem().prefixed(operation).about(name));
@@ -183,22 +193,28 @@ fn remove_selection(
             errors.push(unreachable_volume(name, &host));
         }
     }
-    for bind in cluster.binds.iter().filter(|it| it.used && reached.contains(&&it.node_id)) {
-        renew_claim(&ctx.client, bind, selection)?;
+    if !selection.is_dry_run {
+        for bind in cluster.binds.iter().filter(|it| it.used && reached.contains(&&it.node_id)) {
+            renew_claim(&ctx.client, bind, selection)?;
+        }
+        if errors.is_empty() {
+            release_all_lost(ctx, &cluster, &deleted, selection)?;
+        }
+        wait_for_reports(&ctx.client, &deleted)?;
     }
-    if errors.is_empty() {
-        let is_lost = |it: &&ClusterVolume| {
-            it.claimed
-                && (!it.problem.is_empty() || !deleted.contains(&(it.name.clone(), &it.node_id)))
-        };
-        cluster
-            .volumes
-            .iter()
-            .filter(is_lost)
-            .try_for_each(|copy| release_lost(ctx, copy, selection))?;
-    }
-    wait_for_reports(&ctx.client, &deleted)?;
     if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
+}
+
+fn release_all_lost(
+    ctx: &mut Context,
+    cluster: &Cluster,
+    deleted: &[(DataName, &String)],
+    selection: &Selection,
+) -> Result<(), CliError> {
+    let is_lost = |it: &&ClusterVolume| {
+        it.claimed && (!it.problem.is_empty() || !deleted.contains(&(it.name.clone(), &it.node_id)))
+    };
+    cluster.volumes.iter().filter(is_lost).try_for_each(|copy| release_lost(ctx, copy, selection))
 }
 
 fn unreachable_volume(name: &str, host: &str) -> Problem {

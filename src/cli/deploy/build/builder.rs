@@ -10,6 +10,7 @@ use skep_model::image::platform::Platform;
 use super::cache_keys;
 use super::layout::{Exported, file_error};
 use crate::error::{CliError, plain};
+use crate::json_progress;
 
 /// The variable that chooses the builder.
 const VARIABLE: &str = "SKEP_BUILDER";
@@ -79,7 +80,11 @@ impl Builder {
         command.args(["build", "--tag", tag, "--platform", &platform.to_string()]);
         command.envs(&build.variables);
         if !build.uses_stdout {
-            command.stdout(io::stderr());
+            // A quiet builder prints only the image's ID there, which is no JSON.
+            command.stdout(match json_progress::is_enabled() {
+                true => Stdio::null(),
+                false => io::stderr().into(),
+            });
         }
         let keyed = (self != Self::Docker).then(|| cache_keys::dockerfile(build)).flatten();
         if self == Self::Docker {
@@ -112,7 +117,9 @@ impl Builder {
             std::fs::write(&path, text).map_err(file_error(&path))?;
             command.arg("--file").arg(path);
         }
-        let status = command.arg(&build.context).status().map_err(|it| self.failed(&it))?;
+        let status = json_progress::spawn(command.arg(&build.context))
+            .and_then(|(mut child, _relay)| child.wait())
+            .map_err(|it| self.failed(&it))?;
         if !status.success() {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }

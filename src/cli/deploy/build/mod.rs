@@ -34,6 +34,7 @@ use crate::client::{Client, Payload, encode};
 use crate::context::Context;
 use crate::credentials::registry_auth;
 use crate::error::{CliError, plain};
+use crate::json_progress::{Action, Resource};
 use crate::message::own_name;
 use crate::output::age::{now_micros, parse_micros};
 use crate::output::progress_bar::ProgressBar;
@@ -60,6 +61,8 @@ pub(crate) fn run(
         let verb = if options.dry_run { "Would build" } else { "Building" };
         ctx.print_line(&format!("{verb} image {image} for {}", names.join(", ")))?;
         ctx.flush()?;
+        let resource = Resource::new("image", &image);
+        ctx.emit([resource.begin(Action::Build)])?;
         if !options.dry_run {
             let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
             let bases = bases::of(stack, service);
@@ -67,6 +70,7 @@ pub(crate) fn run(
                 plain(error.problem().prefixed(format!("cannot build {image}: ")))
             })?;
         }
+        ctx.emit([resource.end(Action::Build)])?;
         built.insert(image, build.clone());
     }
     for service in &mut stack.services {

@@ -2,6 +2,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod data;
+pub(crate) mod events;
 pub(crate) mod images;
 pub(crate) mod names;
 mod networks;
