@@ -74,7 +74,10 @@ impl<'a> Rollout<'a> {
     }
 
     pub(crate) fn run(mut self, ctx: &mut Context, observer: Observer<'_>) -> Result<(), CliError> {
-        let before = Snapshot::fetch(&ctx.client, &self.plan.stack)?;
+        let before = match &self.plan.unchanged {
+            Some(snapshot) => snapshot.clone(),
+            None => Snapshot::fetch(&ctx.client, &self.plan.stack)?,
+        };
         let (mut start, mut snapshot) = (None, Snapshot::default());
         // If no service changes, the first poll would only repeat `before`.
         let mut first_poll =
@@ -166,7 +169,7 @@ impl<'a> Rollout<'a> {
             }
             for (name, progress) in affected {
                 progress.failure = Some(finding.as_failure());
-                self.display.failed(ctx, name, "Port in use");
+                self.display.failed(ctx, name, "Port in use")?;
             }
         }
         Ok(())
@@ -261,7 +264,7 @@ impl<'a> Rollout<'a> {
                 }
                 Readiness::Blocked(reason) => {
                     self.create_stopped(ctx, service)?;
-                    self.display.failed(ctx, service.name(), "Blocked");
+                    self.display.failed(ctx, service.name(), "Blocked")?;
                     self.skipped.insert(service.name(), reason);
                 }
             }
@@ -328,7 +331,7 @@ impl<'a> Rollout<'a> {
             }
             Some(_) => {}
         }
-        Ok(())
+        self.display.written(ctx, service)
     }
 
     /// As in Compose, an awaited dependency that no service requires may fail, except with `--wait`.
