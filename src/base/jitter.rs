@@ -16,6 +16,10 @@ const FACTOR: u64 = 4;
 /// Longer delays add no further margin.
 pub const MARGIN_MAX: Span = Span::from_millis(7_500);
 
+/// A longer gap is an outage. This exceeds the longest election timeout, and so two Wi-Fi scans of
+/// 4 s that follow each other.
+const GAP_MAX: Span = Span(MARGIN_MAX.0 + Span::from_secs(1).0);
+
 /// A delay counts for one to two windows. Wi-Fi scans recur after up to 90 s.
 pub const WINDOW: Span = Span::from_secs(120);
 
@@ -72,7 +76,7 @@ impl<Sender> Default for Gaps<Sender> {
 impl<Sender: Copy + PartialEq> Gaps<Sender> {
     /// Starts a gap.
     pub fn expect(&mut self, now: Time, sender: Sender) {
-        self.awaited.retain(|(it, since)| *it != sender && now.since(*since) <= MARGIN_MAX);
+        self.awaited.retain(|(it, since)| *it != sender && now.since(*since) <= GAP_MAX);
         if self.awaited.len() < SENDERS_MAX {
             self.awaited.push((sender, now));
         }
@@ -81,7 +85,7 @@ impl<Sender: Copy + PartialEq> Gaps<Sender> {
     /// Ends the sender's gap, if one has started.
     pub fn received(&mut self, now: Time, sender: Sender) {
         let gap = self.forget(sender).map(|since| now.since(since));
-        if let Some(gap) = gap.filter(|gap| *gap <= MARGIN_MAX) {
+        if let Some(gap) = gap.filter(|gap| *gap <= GAP_MAX) {
             self.margin.record(now, gap);
         }
     }
@@ -108,7 +112,7 @@ mod tests {
     #[test]
     fn the_margin_grows_with_the_gap_and_ignores_outages() {
         for (gap, margin) in
-            [(250, 0), (350, 0), (450, 400), (1_350, 4_000), (4_000, 7_500), (8_000, 0)]
+            [(250, 0), (350, 0), (450, 400), (1_350, 4_000), (8_250, 7_500), (9_000, 0)]
         {
             let mut gaps = Gaps::default();
             gaps.expect(at(0), 'a');

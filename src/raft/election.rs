@@ -169,6 +169,11 @@ impl Raft {
         last: (u64, u64),
         out: &mut Vec<Output>,
     ) {
+        // A leader that asks for the next term has stepped down. Its delayed heartbeats may have
+        // renewed the lease since, for seconds on a slow link.
+        if self.leader == Some(from) && term > self.term {
+            self.last_leader_contact = None;
+        }
         if self.has_lease(now) {
             return self.notify_removed_member(now, from);
         }

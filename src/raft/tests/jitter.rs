@@ -1,6 +1,7 @@
 //! Tests of the timeouts after late messages, and of a leader's confirmation.
 
 use super::cluster::TestCluster;
+use super::member::id;
 
 /// Member 1 leads. Its last heartbeats have been answered.
 fn idle_cluster() -> TestCluster {
@@ -73,4 +74,36 @@ fn only_a_prompt_response_confirms_a_leader_again() {
     assert!(!is_confirmed(&mut cluster), "late responses to the new round");
     run(&mut cluster, "deliver,advance 499,deliver");
     assert!(is_confirmed(&mut cluster));
+}
+
+#[test]
+fn followers_do_not_wait_for_a_leader_that_has_stepped_down() {
+    let mut cluster = idle_cluster();
+    // The last heartbeats of member 1 are held back until it has stepped down.
+    run(&mut cluster, "tick 1");
+    let held = std::mem::take(&mut cluster.in_flight);
+    run(&mut cluster, "advance 3000,tick 1,lose");
+    assert_eq!(cluster.leaders(), [0; 0]);
+    cluster.in_flight.extend(held);
+    run(&mut cluster, "deliver,lose");
+    assert!(election_timeout_millis(&mut cluster, 2) >= 8_000);
+    run(&mut cluster, "tick 1,settle");
+    assert_eq!(cluster.leaders(), [1]);
+}
+
+#[test]
+fn a_pre_vote_from_before_its_election_does_not_depose_the_leader() {
+    let mut cluster = TestCluster::from_commands(&["members 1 2 3", "tick 1"]);
+    let late = cluster.in_flight.clone();
+    run(&mut cluster, "settle");
+    cluster.in_flight.extend(late);
+    run(&mut cluster, "settle");
+    assert_eq!(cluster.raft(2).leader(), Some(id(1)));
+}
+
+#[test]
+fn a_gap_that_the_longest_timeout_covers_raises_the_timeout() {
+    let mut cluster = idle_cluster();
+    run(&mut cluster, "tick 1,advance 7700,deliver");
+    assert!(election_timeout_millis(&mut cluster, 2) >= 8_000);
 }
