@@ -288,13 +288,18 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
             .tasks_of_slot(task.service, task.slot)
             .any(|it| it.id != task.id && !it.status.state.is_terminal())
     };
+    // A task that will never start must not keep the virtual IP from the tasks that serve.
+    let keeps_borrowed_address = || {
+        (task.desired > TaskState::Ready || !is_taken())
+            && (task.should_run() || state >= TaskState::Starting)
+    };
     let has_record = match network.ingress {
         true => (serves || fallback) && !ports.is_empty(),
         false => {
             network.connectivity() != Connectivity::ExternalOnly
                 && state >= TaskState::Assigned
                 && !state.is_terminal()
-                && (task.desired > TaskState::Ready || !(task.borrows(address) && is_taken()))
+                && (!task.borrows(address) || keeps_borrowed_address())
         }
     };
     // A replacement that waits for its turn must not take the hostname from its predecessor.

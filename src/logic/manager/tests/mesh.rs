@@ -14,7 +14,7 @@ use skep_model::task::{Address, Task, TaskState};
 use crate::fixture;
 use crate::manager::io::Output;
 use crate::manager::mesh::Mesh;
-use crate::mesh::{MeshRecord, MeshRecords};
+use crate::mesh::{MeshRecord, MeshRecords, RecordKey};
 use crate::scheduler::NodeTable;
 use crate::store::{INTERNAL_REQUEST, Store};
 
@@ -201,6 +201,32 @@ fn one_message_per_node_per_entry_and_none_without_changes() {
         harness.mesh.state_changed(&harness.store, NodeId::new(1));
         harness.flush();
         assert_eq!(served(&harness), count);
+    }
+}
+
+#[test]
+fn a_task_that_will_never_start_gives_up_a_borrowed_address() {
+    use TaskState::{Preparing, Remove, Running, Shutdown, Starting};
+    let cases = [
+        (true, Preparing, Running, true),
+        (true, Preparing, Shutdown, false),
+        (true, Preparing, Remove, false),
+        (true, Starting, Remove, true),
+        (true, Running, Remove, true),
+        (false, Preparing, Remove, true),
+    ];
+    for (is_sole_replica, state, desired, has_record) in cases {
+        let mut harness = Harness::new();
+        harness.join(NodeId::new(1));
+        let mut task = Task { is_sole_replica, ..task(1, 1, 1, state) };
+        let network = task.addresses[1].network;
+        task.spec.networks = vec![NetworkAttachment { address: None, network, aliases: vec![] }];
+        for task in [task.clone(), Task { desired, ..task }] {
+            harness.write(vec![Change::Put(Object::Task(Box::new(task)))]);
+        }
+        let key = RecordKey::Task(network, TaskId::new(1));
+        let record = harness.received[&NodeId::new(1)].get(key);
+        assert_eq!(record.is_some(), has_record, "{is_sole_replica} {state:?} {desired:?}");
     }
 }
 
