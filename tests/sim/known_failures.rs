@@ -10,8 +10,6 @@ const FILE: &str = "tests/data/sim/known-failures.txt";
 pub(crate) struct KnownFailure {
     pub test: &'static str,
     seed: u64,
-    /// Set if the seed reaches the bug only on this earlier commit.
-    commit: Option<&'static str>,
     /// A part of the failure's message.
     message: &'static str,
     reason: String,
@@ -29,10 +27,9 @@ pub(crate) fn all() -> impl Iterator<Item = KnownFailure> {
 
 fn parse(lines: &[&'static str]) -> Option<KnownFailure> {
     let [header, message, reason @ ..] = lines else { return None };
-    let (test, rest) = header.split_once(" SEED=")?;
-    let (seed, commit) = rest.split_once(" COMMIT=").map_or((rest, None), |it| (it.0, Some(it.1)));
+    let (test, seed) = header.split_once(" SEED=")?;
     let (seed, reason) = (seed.parse().ok()?, reason.join(" "));
-    (!reason.is_empty()).then_some(KnownFailure { test, seed, commit, message, reason })
+    (!reason.is_empty()).then_some(KnownFailure { test, seed, message, reason })
 }
 
 /// Reports the known failures of `test`, and removes their seeds from `runs`. Fails if one of those
@@ -43,11 +40,7 @@ pub(crate) fn replay(
     runs: &mut Vec<RunOptions>,
 ) -> Result<(), String> {
     let mut result = Ok(());
-    for KnownFailure { seed, commit, message, reason, .. } in all().filter(|it| it.test == test) {
-        if let Some(commit) = commit {
-            print_line(&format!("{test}: known bug, reached by seed {seed} on {commit}: {reason}"));
-            continue;
-        }
+    for KnownFailure { seed, message, reason, .. } in all().filter(|it| it.test == test) {
         runs.retain(|options| options.seed != seed);
         let outcome = match try_run(run, &RunOptions { seed, faults: None }) {
             Err(failure) if failure.contains(message) => {

@@ -115,6 +115,7 @@ const TESTS: &[Test] = &[
     ("swarm_slow_election", || {
         runner::run_seeds("swarm_slow_election", SWARM_SEEDS, swarm::jitter::run_slow_election)
     }),
+    ("swarm_races", || runner::run_seeds("swarm_races", swarm::races::SEEDS, swarm::races::run)),
     ("swarm_fail_points", swarm::fail_points::run_all),
     ("site_forming", || {
         runner::run_seeds_with_events("site_forming", SITE_SEEDS, site::run, site::REQUIRED_EVENTS)

@@ -90,6 +90,7 @@ pub(crate) enum Stream {
     Churn,
     Outages,
     QuorumLoss,
+    Races,
     StaleStore,
 }
 
@@ -137,6 +138,7 @@ impl fmt::Display for Stream {
             Self::Churn => f.write_str("churn"),
             Self::Outages => f.write_str("outages"),
             Self::QuorumLoss => f.write_str("quorum loss"),
+            Self::Races => f.write_str("races"),
             Self::StaleStore => f.write_str("stale store"),
         }
     }

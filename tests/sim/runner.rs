@@ -97,8 +97,6 @@ fn parse_faults(text: &str) -> BTreeSet<usize> {
 const EXCEPTION_PLANS: &[&str] = &[
     // A disconnected worker restarts a task whose assignment a forced new cluster discards.
     "swarm_quorum_loss SEED=13000257",
-    // The only task of a service is still stopping when the route tables are compared.
-    "swarm_quorum_loss SEED=6900390",
     // A standby fails over from a read-only disk.
     "swarm_standbys SEED=20",
     // A move's target restarts before it reports the copy that replaced the files at a bind's path.

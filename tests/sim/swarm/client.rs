@@ -42,7 +42,7 @@ pub(crate) struct Client {
     /// Timer generation. Incrementing it cancels earlier timers.
     pub timer_generation: u64,
     /// Leader hint from the last response.
-    hint: Option<NodeId>,
+    pub hint: Option<NodeId>,
     /// Maximum pause between requests.
     pub pause: Span,
 }

@@ -141,6 +141,16 @@ impl World {
         good == desired || (host && good < desired && good == desired.min(eligible_count))
     }
 
+    /// Whether no container that is being stopped has its service's virtual IP. The address leads to
+    /// such a container until its node reports the stop.
+    pub(super) fn borrowers_have_stopped(&self) -> bool {
+        !self.reference.store.tasks().any(|task| {
+            let has_container =
+                matches!(task.status.state, TaskState::Starting | TaskState::Running);
+            task.takes_service_addresses() && has_container && !task.should_run()
+        })
+    }
+
     /// Whether each node's proxy has exactly the running, desired tasks of each published service.
     pub(super) fn route_tables_match(&self) -> bool {
         let store = &self.reference.store;
@@ -227,11 +237,7 @@ impl World {
         attached.all(|machine| {
             let vip_routes_match = vip.is_none_or(|vip| {
                 if let Some(OverlayRoute::Task { task, node, .. }) = machine.table.overlay(&OverlayKey::Task(vip)) {
-                    // The last task keeps the address that it borrowed until its node reports the stop.
-                    let stored = self.reference.store.task(*task);
-                    let is_stopping = stored.is_some_and(|it| it.status.state <= TaskState::Running);
-                    return serving.get(task) == Some(&node.unwrap_or(machine.id))
-                        || (serving.is_empty() && is_stopping);
+                    return serving.get(task) == Some(&node.unwrap_or(machine.id));
                 }
                 let found = machine.table.overlay(&OverlayKey::Service(vip));
                 let Some(OverlayRoute::Service { backends, .. }) = found else { return false };

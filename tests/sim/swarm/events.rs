@@ -23,7 +23,8 @@ use crate::trace::{self, trace};
 
 impl World {
     pub(super) fn handle_event(&mut self, event: Event) {
-        if let Some(until) = self.held_until(&event).or_else(|| self.paused_until(&event)) {
+        let held_until = self.held_until(&event).or_else(|| self.held_by_race_until(&event));
+        if let Some(until) = held_until.or_else(|| self.paused_until(&event)) {
             return self.queue.push(until, event);
         }
         match event {

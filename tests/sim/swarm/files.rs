@@ -33,8 +33,8 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 impl World {
     /// Half of the seeds run at the first level, unless their scenario needs a later one.
     pub(super) const fn feature_level(&self) -> u32 {
-        let Scenario { files, moves, cloud, metered, .. } = self.scenario;
-        if files || moves || cloud || metered || self.options.seed.is_multiple_of(2) {
+        let Scenario { files, moves, cloud, metered, race, .. } = self.scenario;
+        if files || moves || cloud || metered || race || self.options.seed.is_multiple_of(2) {
             FEATURE_LEVEL
         } else {
             1

@@ -17,6 +17,7 @@ use crate::faults::count;
 use crate::net::LAN;
 use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
+use crate::trace::trace;
 
 const FAULT_PHASE: Span = Span::from_secs(600);
 const ELECTIONS_MAX: u64 = 2;
@@ -29,6 +30,9 @@ const COMMAND_TIMEOUT: Span = Span::from_secs(COMMAND_TIMEOUT_SECS);
 /// Each manager measures its own delays, so the first scans may depose each of the three once.
 const FIRST_SCANS: Span = Span::from_secs(120);
 const FIRST_SCANS_ELECTIONS_MAX: u64 = 3;
+
+const SCAN: Span = Span::from_secs(4);
+const SCAN_INTERVAL: Span = Span::from_secs(60);
 
 /// Disk stalls begin and end at multiples of this.
 const STEP: Span = Span::from_millis(100);
@@ -45,13 +49,34 @@ enum Fault {
     InboundScans,
 }
 
+/// When the hosts start their scans, relative to each other.
+#[derive(Clone, Copy, Debug)]
+enum Phases {
+    Independent,
+    /// As on hosts that have booted together.
+    Overlapping,
+    /// One scan ends about when another starts, which interrupts a link for longest.
+    BackToBack,
+}
+
+impl Phases {
+    /// The time until a host's first scan.
+    fn draw(self, rng: &mut Rng) -> Span {
+        Span(match self {
+            Self::Independent => rng.below(SCAN_INTERVAL.0),
+            Self::Overlapping => rng.below(2 * SCAN.0),
+            Self::BackToBack => rng.below(2) * SCAN.0 + rng.below(SCAN.0 / 8),
+        })
+    }
+}
+
 impl Fault {
     /// One host's stalls, as their starts and ends in order.
-    fn stalls(self, rng: &mut Rng, from: Time) -> Vec<(Time, Time)> {
+    fn stalls(self, rng: &mut Rng, from: Time, phases: Phases) -> Vec<(Time, Time)> {
         let end = from + FAULT_PHASE;
         let mut at = match self {
             Self::StallingDisks | Self::PowerSaving => from,
-            Self::Scans | Self::InboundScans => from + Span::from_millis(rng.below(60_000)),
+            Self::Scans | Self::InboundScans => from + phases.draw(rng),
         };
         let mut stalls = Vec::new();
         while at < end {
@@ -61,7 +86,7 @@ impl Fault {
                     log_normal(rng, Span::from_millis(90), 1.05).min(Span::from_secs(5)),
                     Span::ZERO,
                 ),
-                Self::Scans | Self::InboundScans => (Span::from_secs(4), Span::from_secs(56)),
+                Self::Scans | Self::InboundScans => (SCAN, Span(SCAN_INTERVAL.0 - SCAN.0)),
             };
             stalls.push((at, end.min(at + length)));
             at = at + length + pause;
@@ -82,6 +107,8 @@ pub(super) struct Jitter {
     fault: Option<Fault>,
     /// For each host.
     stalls: Vec<Vec<(Time, Time)>>,
+    /// The last time at which the swarm had a leader, or a host was scanning.
+    election_due_since: Time,
     /// When each unanswered command was sent. The user never repeats one.
     pending: BTreeMap<RequestId, Time>,
 }
@@ -100,7 +127,8 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     let fault = [StallingDisks, PowerSaving, Scans, InboundScans][(options.seed % 4) as usize];
     let mut world = World::with_three_managers(options.seed);
     world.counts.insert("elections", 0);
-    world.start_jitter(fault);
+    let phases = [Phases::Independent, Phases::Overlapping, Phases::BackToBack];
+    world.start_jitter(fault, phases[(options.seed / 4 % 3) as usize]);
     world.run_commands_for(FIRST_SCANS);
     let early_elections = world.counts["elections"];
     world.run_commands_for(Span(FAULT_PHASE.0 - FIRST_SCANS.0));
@@ -197,10 +225,18 @@ impl World {
             .position(|machine| machine.manager().is_some_and(|manager| manager.is_leader()))
     }
 
-    fn start_jitter(&mut self, fault: Fault) {
-        let stalls = (0..self.machines.len())
-            .map(|host| fault.stalls(self.random.generator(Stream::Jitter(host)), self.now));
-        (self.jitter.stalls, self.jitter.fault) = (stalls.collect(), Some(fault));
+    fn start_jitter(&mut self, fault: Fault, phases: Phases) {
+        let stalls = (0..self.machines.len()).map(|host| {
+            fault.stalls(self.random.generator(Stream::Jitter(host)), self.now, phases)
+        });
+        let stalls: Vec<_> = stalls.collect();
+        self.jitter.election_due_since = self.now;
+        trace!(
+            self.now,
+            "the first stalls are {:?}",
+            Vec::from_iter(stalls.iter().map(|it| it[0]))
+        );
+        (self.jitter.stalls, self.jitter.fault) = (stalls, Some(fault));
     }
 
     fn run_commands_for(&mut self, span: Span) {
@@ -216,7 +252,19 @@ impl World {
                 self.send_user_command(host);
             }
             self.run_for(STEP);
+            self.check_leader_after_scans();
         }
+    }
+
+    /// Scans may prevent an election while they last, but must not delay it afterwards.
+    fn check_leader_after_scans(&mut self) {
+        let has_scans = matches!(self.jitter.fault, Some(Fault::Scans | Fault::InboundScans));
+        let is_scanning = (0..3).any(|host| self.jitter.stalled_until(host, self.now).is_some());
+        if !has_scans || is_scanning || self.leader().is_some() {
+            self.jitter.election_due_since = self.now;
+        }
+        let waited = self.now.since(self.jitter.election_due_since);
+        assert!(waited <= FAILOVER_MAX, "liveness_a_leader_returns: {:?}", self.jitter.fault);
     }
 
     /// Sends a read or a write to a manager.

@@ -28,6 +28,7 @@ pub(crate) mod outages;
 mod outputs;
 mod process;
 mod quorum_loss;
+pub(crate) mod races;
 mod rebalance;
 mod reference;
 mod rotation;
@@ -238,6 +239,8 @@ pub(crate) struct World {
     data_history: data_history::DataHistory,
     accidents: accidents::Accidents,
     jitter: jitter::Jitter,
+    /// Selects the events of hosts that wait until a race releases them.
+    held_events: Option<fn(&MachineEvent) -> bool>,
     /// The first task that has started in each run of a scheduled job.
     started_runs: BTreeMap<(skep_base::id::ServiceId, u64), TaskId>,
 }
@@ -276,6 +279,8 @@ struct Scenario {
     replacement: bool,
     /// The workers are outbound-only, and the heartbeat period is long.
     metered: bool,
+    /// One of the [`races`] is being played. It causes the only faults and commands.
+    race: bool,
 }
 
 /// Runs one seed.
@@ -353,15 +358,22 @@ impl Scenario {
             (2, 0)
         } else if self.replacement {
             (4, 0)
+        } else if self.race && (self.accidents || self.standbys) {
+            (1, 3)
         } else if self.accidents || self.standbys || self.metered {
             (managers.min(3), workers.max(2))
-        } else if self.jitter {
+        } else if self.jitter || self.race {
             (3, 0)
         } else if self.outages {
             [(1, 1), (1, 2), (3, 0), (3, 1)][workers]
         } else {
             (managers, workers)
         }
+    }
+
+    /// Whether the clients send only the commands of the scenario's script.
+    const fn is_scripted(self) -> bool {
+        self.two_managers || self.replacement || self.race
     }
 
     fn fault_phase(self) -> Span {
@@ -425,7 +437,7 @@ impl World {
             running: RunningContainers::default(),
             plan,
             counts: Counts::new(),
-            faults_enabled: !(scenario.outages || scenario.two_managers || scenario.replacement),
+            faults_enabled: !(scenario.outages || scenario.is_scripted()),
             fault_phase: to,
             last_partition_id: 0,
             connections: BTreeMap::new(),
@@ -442,6 +454,7 @@ impl World {
             data_history: data_history::DataHistory::default(),
             accidents: accidents::Accidents::default(),
             jitter: jitter::Jitter::default(),
+            held_events: None,
             started_runs: BTreeMap::new(),
         };
         world.start();
@@ -493,6 +506,7 @@ impl World {
         let end = self.now + CONVERGENCE_TIMEOUT;
         self.run_until(end, |world| {
             world.is_converged()
+                && world.borrowers_have_stopped()
                 && world.old_binds_are_set_aside()
                 && world.certificates_match_roles()
                 && world.rotations_are_complete()

@@ -198,9 +198,8 @@ impl World {
     }
 
     /// Has the user force a new cluster, after the scenario itself has stopped the other managers.
-    pub(super) fn force_after_loss(&mut self, survivor: usize) {
+    pub(super) fn force_after_loss(&mut self, survivor: usize, wait: Span) {
         self.quorum_loss.stage = Stage::QuorumLost;
-        let wait = self.random.delay(Stream::QuorumLoss, 20_000);
         self.schedule(wait, Event::QuorumLoss(Step::Force(survivor, 0)));
     }
 

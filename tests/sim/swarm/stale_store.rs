@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Replaces the manager's host, and writes what `daemon::lifecycle::restore` does.
-    fn restore(&mut self, mut store: Store) {
+    pub(super) fn restore(&mut self, mut store: Store) {
         self.count("restores");
         self.replace_machine(MANAGER);
         let root = self.committed_trust().expect("nodes have joined").roots.remove(0);

@@ -51,7 +51,7 @@ impl World {
         if let Some(command) = self.script.pop_front() {
             return Some(command);
         }
-        if self.scenario.two_managers || self.scenario.replacement {
+        if self.scenario.is_scripted() {
             return None;
         } else if self.scenario.outages {
             return self.outage_command().filter(|_| client == 0);
@@ -322,7 +322,7 @@ impl World {
     }
 
     /// Demotes and then removes a node whose host was replaced.
-    fn retire_replaced_node(&self) -> Option<Command> {
+    pub(super) fn retire_replaced_node(&self) -> Option<Command> {
         let has_machine = |id| self.machines.iter().any(|it| it.id == id);
         let node = self.reference.store.nodes().find(|node| !has_machine(node.id))?;
         if node.spec.role == Role::Manager {

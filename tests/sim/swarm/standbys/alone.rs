@@ -158,7 +158,8 @@ impl World {
         let downtime = SETTLE_TIME + SETTLE_TIME;
         let boot_at = self.now + downtime;
         self.crash(holder, true, downtime);
-        self.force_after_loss(other);
+        let wait = self.random.delay(Stream::QuorumLoss, 20_000);
+        self.force_after_loss(other, wait);
         self.wait_until("the new leader", |it| it.leader() == Some(other) && it.has_recovered());
         let promote = StandbyCommand::Begin { id: record.id, goal: Goal::Promotion };
         self.script.push_back(Command::Standby(promote));

@@ -90,7 +90,7 @@ pub(super) struct Standbys {
     present_at: BTreeMap<(usize, NodeId), Time>,
 }
 
-fn data_of(group: usize) -> Vec<DataName> {
+pub(super) fn data_of(group: usize) -> Vec<DataName> {
     GROUPS[group].iter().copied().map(DataName::new).collect()
 }
 
