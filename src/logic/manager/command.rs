@@ -81,13 +81,24 @@ impl Manager {
         if let Some(reply) = self.cached_reply(request) {
             return out.push(Output::Reply { request, reply });
         }
-        if self.leader.in_flight.attach_retry(request) {
+        if self.leader.in_flight.attach_retry(request) || self.leader.in_flight.has_refusal(request)
+        {
             return;
         }
         self.log_exits(now);
         match self.execute(Request { id: request, now }, command, out) {
             Ok(None) => {}
             Ok(Some(reply)) => out.push(Output::Reply { request, reply: Ok(reply) }),
+            // These describe the planned store, which no read shows yet and which may never commit.
+            Err(
+                error @ (CommandError::OutOfSequence
+                | CommandError::Conflict(_)
+                | CommandError::NotFound(_)),
+            ) => {
+                if let Some(error) = self.leader.in_flight.defer_refusal(request, error) {
+                    out.push(Output::Reply { request, reply: Err(error) });
+                }
+            }
             Err(error) => out.push(Output::Reply { request, reply: Err(error) }),
         }
     }

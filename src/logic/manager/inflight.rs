@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use skep_base::id::RequestId;
 use skep_model::entry::Entry;
 
+use crate::command::CommandError;
 use crate::store::Applied;
 
 /// Maximum number of entries in flight. At the limit, clients are asked to retry.
@@ -21,6 +22,8 @@ pub(super) struct InFlight {
     pub(super) index: u64,
     /// `None` for entries that do not affect the store, such as membership changes.
     pub(super) proposal: Option<Proposal>,
+    /// Refusals to send once this entry is committed. The node's `PENDING_MAX` bounds them.
+    pub(super) refusals: Vec<(RequestId, CommandError)>,
     bytes: u64,
 }
 
@@ -63,7 +66,7 @@ impl InFlightQueue {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         debug_assert!(self.queue.back().is_none_or(|last| last.index + 1 == index));
         self.bytes = self.bytes.saturating_add(bytes);
-        self.queue.push_back(InFlight { index, proposal, bytes });
+        self.queue.push_back(InFlight { index, proposal, refusals: Vec::new(), bytes });
         self.added_this_step = true;
     }
 
@@ -74,6 +77,21 @@ impl InFlightQueue {
             proposal.waiting.push(request);
             true
         })
+    }
+
+    /// Holds a refusal until all entries in flight are committed. Returns it if there are none.
+    pub(super) fn defer_refusal(
+        &mut self,
+        request: RequestId,
+        error: CommandError,
+    ) -> Option<CommandError> {
+        let Some(last) = self.queue.back_mut() else { return Some(error) };
+        last.refusals.push((request, error));
+        None
+    }
+
+    pub(super) fn has_refusal(&self, request: RequestId) -> bool {
+        self.queue.iter().flat_map(|entry| &entry.refusals).any(|(it, _)| *it == request)
     }
 
     /// The entry at this index, if it is the oldest.
@@ -92,7 +110,11 @@ impl InFlightQueue {
 
     /// Drops all entries and returns the waiting requests.
     pub(super) fn abort_all(&mut self) -> Vec<RequestId> {
-        let all = std::mem::take(self).queue.into_iter().filter_map(|entry| entry.proposal);
-        all.flat_map(|proposal| proposal.waiting).collect()
+        let mut requests = Vec::new();
+        for entry in std::mem::take(self).queue {
+            requests.extend(entry.proposal.into_iter().flat_map(|proposal| proposal.waiting));
+            requests.extend(entry.refusals.into_iter().map(|(request, _)| request));
+        }
+        requests
     }
 }

@@ -113,7 +113,8 @@ impl Manager {
     fn on_committed(&mut self, now: Now, entry: Entry, out: &mut Vec<Output>) {
         let Entry { index, term, payload } = entry;
         debug_assert_eq!(index, self.committed.index() + 1, "entries are applied in order");
-        let in_flight = self.leader.in_flight.pop(index);
+        let mut in_flight = self.leader.in_flight.pop(index);
+        let refusals = in_flight.as_mut().map(|it| std::mem::take(&mut it.refusals));
         match payload {
             Payload::Noop => self.committed.skip(index),
             Payload::Members(members) => {
@@ -136,6 +137,9 @@ impl Manager {
                     Some(InFlight { proposal: None, .. }) | None => self.apply(index, &data, out),
                 }
             }
+        }
+        for (request, error) in refusals.unwrap_or_default() {
+            out.push(Output::Reply { request, reply: Err(error) });
         }
         let previous_term = std::mem::replace(&mut self.committed_term, term);
         if self.leadership == Leadership::Elected(index) {

@@ -32,6 +32,7 @@ mod networks;
 mod older_store;
 mod problems;
 mod projects;
+mod refusals;
 mod replacement;
 mod revisions;
 mod standby;
