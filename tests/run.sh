@@ -103,6 +103,8 @@ stage_lints() {
   gate_cargo test --no-run --all-targets
   gate_cargo test --no-run --all-targets --message-format json >"$out/lints.json"
   ! grep -q '^{"reason":"compiler-message"' "$out/lints.json" || die "fix the warnings above"
+  # This package is outside the workspace.
+  tests/long/linearizability/cargo.sh clippy --all-targets -- --deny warnings
 }
 
 stage_simulation() { COUNTERS=1 gate_cargo test --test sim; }
