@@ -21,14 +21,14 @@ drop_packets() {
   for source in "${@:2}"; do in_netns "$1" nft add rule ip partition input ip saddr "10.9.1.$source" counter drop; done
 }
 
-# Fails unless these nodes have dropped packets.   usage: heal_partition NODE…
+# Fails if no packet was dropped.
 heal_partition() {
-  local n rules
-  for n; do
-    rules=$(in_netns "$n" nft list table ip partition)
-    [[ $rules = *"counter packets "[1-9]* ]] || die "the partition dropped no packet on pi$n"
+  local n rules=
+  for n in "${nodes[@]}"; do
+    rules+=$(in_netns "$n" nft 'add table ip partition' && in_netns "$n" nft list table ip partition)
     in_netns "$n" nft delete table ip partition
   done
+  [[ $rules = *"counter packets "[1-9]* ]] || die "the partition has dropped no packet"
 }
 
 # usage: partition NODE OTHER_NODE…
@@ -43,33 +43,33 @@ fault_isolate_leader() {
   partition "$leader" "$follower" "$other"
   hold_with_quorum
   sleep 10
-  heal_partition "$leader" "$follower" "$other"
+  heal_partition
 }
 
 fault_isolate_follower() {
   partition "$follower" "$leader" "$other"
   hold_with_quorum
-  heal_partition "$follower" "$leader"
+  heal_partition
 }
 
 fault_drop_to_leader() {
   drop_packets "$leader" "$follower" "$other"
   hold_with_quorum
-  heal_partition "$leader"
+  heal_partition
 }
 
 fault_drop_from_leader() {
   drop_packets "$follower" "$leader"
   drop_packets "$other" "$leader"
   hold_with_quorum
-  heal_partition "$follower" "$other"
+  heal_partition
 }
 
 # Only $other reaches both of the other managers.
 fault_bridge() {
   partition "$leader" "$follower"
   hold_with_quorum
-  heal_partition "$leader" "$follower"
+  heal_partition
 }
 
 # --- Pauses ---

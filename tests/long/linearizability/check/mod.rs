@@ -15,8 +15,8 @@ use crate::model::Register;
 
 type Entry = porcupine_rs::Operation<Register>;
 
-/// How many of the ordered operations a report shows, besides the last write.
-const CONTEXT_OPERATIONS: usize = 4;
+/// How many of the ordered operations a report shows, besides the last write and its first witness.
+const CONTEXT_OPERATIONS: usize = 2;
 
 #[derive(Debug, PartialEq)]
 pub(crate) enum Verdict {
@@ -88,8 +88,12 @@ fn explain(config: usize, entries: &[Entry], timeout: Duration) -> Result<String
     let last_write = order.iter().rposition(|&index| {
         matches!(entries[index].op.outcome, Outcome::Written { .. } | Outcome::Unknown { .. })
     });
+    // This operation is the first to show that the last write has taken effect.
+    let first_witness = (last_write.unwrap_or(0)..order.len())
+        .min_by_key(|&position| entries[order[position]].return_time);
     for (position, &index) in order.iter().enumerate() {
-        if Some(position) == last_write || position + CONTEXT_OPERATIONS >= order.len() {
+        let is_recent = position + CONTEXT_OPERATIONS >= order.len();
+        if is_recent || [last_write, first_witness].contains(&Some(position)) {
             writeln!(report, "  {}", entries[index].op)?;
         }
     }
