@@ -10,7 +10,7 @@ cd "$top"
 . tests/lib/stages.sh
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
-stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 linearizability:7 timing:90
+stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 linearizability:8 timing:90
   mesh:5 postgres:25 standby:25 hint:10 boards:40 site:30 revisions:120 walk:35 stack:3 compose:18 builders:6 clients:10
   dashboard:3 ssh:2 guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275 soak:25 install:15 release:70 again:25
   hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30 booted_site:35 arm:60)
@@ -66,7 +66,7 @@ stage_faults() {
   done
 }
 
-# Porcupine checks the reads and version-checked writes on three managers, under ROUNDS (default 3) times
+# Porcupine checks the reads and version-checked writes on three managers, under ROUNDS (default 2) times
 # twelve partitions, pauses, kills and power cuts. It must also reject a planted stale read.
 stage_linearizability() { tests/long/linearizability/run.sh; }
 

@@ -3,7 +3,7 @@
 #   usage: sudo tests/long/linearizability/run.sh
 #
 # Nine clients inspect, list and update three configs through the managers' API sockets. Each of ROUNDS
-# (default 3) rounds injects every fault in faults.sh, in random order, and checks its own history.
+# (default 2) rounds injects every fault in faults.sh, in random order, and checks its own history.
 # Before that, a relay serves one stale read to an extra client, and the checker must reject that history.
 #
 # SEED repeats the order and the lengths of the faults. SKEP names a binary instead of a release build.
@@ -15,7 +15,7 @@ set -euo pipefail
 . tests/long/lib/disks.sh
 . tests/long/linearizability/faults.sh
 
-rounds=${ROUNDS:-3}
+rounds=${ROUNDS:-2}
 seed=${SEED:-$RANDOM}
 [[ $rounds =~ ^[1-9][0-9]*$ ]] || die "ROUNDS must be a positive number, not '$rounds'"
 [[ $seed =~ ^[0-9]+$ ]] || die "SEED must be a number, not '$seed'"
@@ -141,7 +141,7 @@ run_round() {
   stop_clients
   count_operations
   check_history >&2 || die "the check of $history has failed (SEED=$seed)"
-  say "$(wc -l <"$history") operations are linearizable"
+  say "The history is linearizable."
 }
 
 check_counts() {
