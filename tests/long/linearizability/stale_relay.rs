@@ -1,5 +1,5 @@
-//! Plants one stale read: relays one client's requests to a manager, but once responds to an inspect
-//! with the config's previous version.
+//! Plants one stale read: relays one client's requests to a manager, but once responds to an
+//! inspect with the config's previous version.
 //!
 //! The client has already received the newer version, so no timing makes that read valid.
 

@@ -49,9 +49,9 @@ pub(crate) fn check(history: &[Operation], timeout: Duration) -> Result<Verdict>
 /// Selects the operations that constrain a config's order.
 ///
 /// An unknown write whose value was read has taken effect, at any time after its start. The others
-/// are left out, because each would double the search. That hides no violation, since they may never
-/// have taken effect. It also causes none: a write can be overwritten only after a read of its
-/// version, and the recorder ends with a read of each config.
+/// are left out, because each would double the search. That hides no violation, since they may
+/// never have taken effect. It also causes none: a write can be overwritten only after a read of
+/// its version, and the recorder ends with a read of each config.
 fn entries_of(history: &[Operation], config: usize) -> Vec<Entry> {
     let operations = history.iter().filter(|it| it.config == config);
     let values_read: BTreeSet<u64> = operations
