@@ -72,14 +72,15 @@ check_backup() {
   chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
 }
 
-# What a rehearsal must not change. A copy gets its own tag of a built image.
+# What a rehearsal must not change. A copy gets its own tag of a built image, and a third node that pulls
+# an image for the copy tags it.
 describe_original() {
   local n
   api_of "$home" /services | jq -c 'map(select(.Spec.Name | startswith("shop_")) | .Spec)'
   api_of "$home" /skep/volumes | jq -c '[.Volumes[], .Binds[]?] | map(select(.Name | test("shop")) | [.Name, .NodeID, .Claimed])'
   api_of "$home" /skep/standbys | jq -c 'map(.ID)'
   at_home "$home" 'stat -c "%n %i %Y" shop/{compose.yaml,app.conf,Caddyfile}'
-  for n in "${nodes[@]}"; do
+  for n in $(on "$home" volume standby ls --format '{{.From}} {{.Node}}' | tr -d pi); do
     api_of "$n" /images/json |
       jq -c 'map([.Id, (.RepoTags[]? | select(test("^(trial|verify)-") | not))] | select(length > 1)) | sort'
   done
