@@ -133,9 +133,10 @@ use_node() {
   write_files
 }
 
-# Prints the command that sends an image of `web` to the VM.   usage: send_image good|crashing
+# Prints the command that sends an image of `web` to the VM. CI builds a new one after each edit or restore.
+#   usage: send_image good|crashing
 send_image() {
-  local archive=$swarm_dir/web-$edit-$1
+  local archive=$swarm_dir/web-$edit-$edited_at-$1
   [ -e "$archive.tar" ] || build_image "$archive" shop-web:latest file "$edit" "$1"
   echo "skep image load -q -i $archive.tar"
 }
