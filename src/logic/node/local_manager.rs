@@ -37,6 +37,8 @@ pub(super) struct LocalManager {
     /// The leader and the store index that the components last saw.
     leader: Option<NodeId>,
     store_index: u64,
+    /// The manager has been a follower since the last reconcile.
+    was_follower: bool,
 }
 
 impl LocalManager {
@@ -52,6 +54,7 @@ impl LocalManager {
             events: ClusterEvents::new(node),
             leader: None,
             store_index: 0,
+            was_follower: false,
         }
     }
 
@@ -175,6 +178,9 @@ impl LocalManager {
     ) {
         let mut outputs = Vec::new();
         call(&mut self.state, &mut outputs);
+        self.was_follower |= outputs.iter().any(|output| {
+            matches!(output, manager::io::Output::Leader { leader, .. } if *leader != Some(cx.node))
+        });
         outputs.into_iter().for_each(|output| self.route(output, cx));
     }
 
@@ -191,6 +197,10 @@ impl LocalManager {
             self.start_alone = None;
         } else {
             self.start_alone.get_or_insert_with(|| StartAlone::new(&self.state, cx)).poll(cx);
+        }
+        // A sole voter is elected again as soon as it is deposed, but has forgotten its workers.
+        if std::mem::take(&mut self.was_follower) && self.state.is_leader() {
+            self.set_leading(false, cx);
         }
         let has_changed = self.set_leading(self.state.is_leader(), cx);
         if std::mem::replace(&mut self.leader, leader) != leader || has_changed {

@@ -289,3 +289,20 @@ fn assignments_wait_for_the_recovery_of_tasks_unless_the_queue_overflows() {
         assert_eq!(test.node.worker().fence(), fence);
     }
 }
+
+/// A learner can know a higher term than a sole voter that has lost its last terms in a power cut.
+#[test]
+fn a_sole_voter_that_is_deposed_and_elected_in_one_step_admits_its_worker_again() {
+    let mut test = Test::resealing();
+    let raft = test.node.manager().unwrap().raft();
+    let (epoch, term) = (raft.epoch(), raft.term() + 5);
+    let body = skep_raft::io::Body::HeartbeatReply { read: 0 };
+    let message = skep_raft::io::Message { epoch, term, body };
+    test.step([Input::Manager(manager::io::Input::Peer { from: NodeId::new(2), message })]);
+    assert!(test.node.is_leader());
+
+    let spec = Box::new(fixture::spec("web", "image", 1).validate().unwrap());
+    let (request, command) = (RequestId::new(1), Command::CreateService { spec });
+    test.step([Input::Forwarded { from: ID, request, command }]);
+    assert_eq!(test.node.worker().fence().term, term + 1, "the worker has received the task");
+}
