@@ -300,5 +300,9 @@ fn a_sole_voter_that_is_deposed_and_elected_in_one_step_admits_its_worker_again(
     let message = skep_raft::io::Message { epoch, term, body };
     test.step([Input::Manager(manager::io::Input::Peer { from: NodeId::new(2), message })]);
     assert!(test.node.is_leader());
-    assert_eq!(test.node.worker().fence().term, term + 1, "the worker has new assignments");
+
+    let spec = Box::new(fixture::spec("web", "image", 1).validate().unwrap());
+    let (request, command) = (RequestId::new(1), Command::CreateService { spec });
+    test.step([Input::Forwarded { from: ID, request, command }]);
+    assert_eq!(test.node.worker().fence().term, term + 1, "the worker has received the task");
 }
