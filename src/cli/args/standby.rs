@@ -49,7 +49,7 @@ pub struct AddFlags {
     /// time between two rounds of copying (default 1m)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub interval: Option<i64>,
-    /// age at which the copy counts as behind (default: three intervals, at least 5m)
+    /// age at which the copy counts as behind (default: 1.5 intervals, at least 90s)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub max_age: Option<i64>,
     /// longest pause of the services in a round (default: what is needed, up to 5s)
