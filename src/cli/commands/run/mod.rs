@@ -154,33 +154,40 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
         return Err(plain("--attach and --interactive work with only one container"));
     };
     let inspected: ContainerInspect = ctx.client.get(&container_path(name, "json"))?;
-    let mut container = inspected.id.clone();
-    if !inspected.state.running {
-        check_level(&ctx.client)?;
-        let service = service_of(&ctx.client, &inspected)?;
-        // The `compose run` of 0.8.0 leaves a job without its command and its mounts.
-        let is_emptied = service.spec.task_template.container_spec.iter().any(|it| it.await_attach);
-        if service.is_held() || service.spec.removes_itself() || is_emptied {
-            return Err(plain(format!("{name} cannot start as it is: create it again")));
-        }
-        let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
-        services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
-            let start = spec.task_template.force_update.wrapping_add(1);
-            (spec.stopped, spec.task_template.force_update) = (false, start);
-            StartMode::AwaitClient.set(&mut spec.labels, Some(start));
-            Ok(true)
-        })?;
-        let session = Session { failure_status: NOT_STARTED, ..Session::default() };
-        let started =
-            signals::deferred(|it| one_off::wait_for_start(ctx, &service, &earlier, &session, it));
-        // A job must not run later, when its node returns.
-        if started.is_err() && service.spec.kind().is_one_off() {
-            report(services::edit(&ctx.client, &service.id, &mut |it| {
-                Ok(!std::mem::replace(&mut it.spec.stopped, true))
-            }));
-        }
-        container = started?;
+    let attach_to = |container: String, ctx: &mut Context| {
+        let (detach_keys, no_stdin) = (args.detach_keys.clone(), !args.interactive);
+        attach::run(&Attach { detach_keys, no_stdin, sig_proxy: None, container }, ctx)
+    };
+    if inspected.state.running {
+        return attach_to(inspected.id, ctx);
     }
-    let (detach_keys, no_stdin) = (args.detach_keys.clone(), !args.interactive);
-    attach::run(&Attach { detach_keys, no_stdin, sig_proxy: None, container }, ctx)
+    check_level(&ctx.client)?;
+    let service = service_of(&ctx.client, &inspected)?;
+    // The `compose run` of 0.8.0 leaves a job without its command and its mounts.
+    let is_emptied = service.spec.task_template.container_spec.iter().any(|it| it.await_attach);
+    if service.is_held() || service.spec.removes_itself() || is_emptied {
+        return Err(plain(format!("{name} cannot start as it is: create it again")));
+    }
+    let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
+    services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
+        let start = spec.task_template.force_update.wrapping_add(1);
+        (spec.stopped, spec.task_template.force_update) = (false, start);
+        StartMode::AwaitClient.set(&mut spec.labels, Some(start));
+        Ok(true)
+    })?;
+    let session = Session { failure_status: NOT_STARTED, ..Session::default() };
+    let started =
+        signals::deferred(|it| one_off::wait_for_start(ctx, &service, &earlier, &session, it));
+    // A job must not run later, when its node returns.
+    if started.is_err() && service.spec.kind().is_one_off() {
+        report(services::edit(&ctx.client, &service.id, &mut |it| {
+            Ok(!std::mem::replace(&mut it.spec.stopped, true))
+        }));
+    }
+    let result = attach_to(started?, ctx);
+    // The next command must find the container stopped.
+    if matches!(result, Ok(()) | Err(CliError::Status(_))) {
+        one_off::await_exit(ctx, &service, &earlier, None);
+    }
+    result
 }

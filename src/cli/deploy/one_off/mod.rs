@@ -100,7 +100,9 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
     match attach::follow(&request, Hangup::Forward, ctx) {
         Err(CliError::Detached) => Ok(()),
         // These can mean a broken connection. With `--rm`, the leader removes the container later.
-        Err(CliError::Status(status @ (126 | 255))) if !await_exit(ctx, service, Some(status)) => {
+        Err(CliError::Status(status @ (126 | 255)))
+            if !await_exit(ctx, service, &[], Some(status)) =>
+        {
             let id = short_id(&request.container);
             let problem = Problem::new(format!(
                 "the connection to container {id} broke, and it may still run"
@@ -120,7 +122,7 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
         }
         // The next command must find the container's ports and data free.
         result @ (Ok(()) | Err(CliError::Status(_))) => {
-            await_exit(ctx, service, None);
+            await_exit(ctx, service, &[], None);
             result
         }
         result => result,
@@ -128,8 +130,13 @@ pub(crate) fn run(ctx: &mut Context, service: &Service, session: &Session) -> Re
 }
 
 /// Waits a moment for the managers to learn of an exit, with this `status` if one is given.
-/// Returns whether they have.
-fn await_exit(ctx: &Context, service: &Service, status: Option<u8>) -> bool {
+/// Returns whether they have. The `earlier` tasks do not count.
+pub(crate) fn await_exit(
+    ctx: &Context,
+    service: &Service,
+    earlier: &[Task],
+    status: Option<u8>,
+) -> bool {
     let is_awaited = |task: &Task| {
         task.exit_code().is_some_and(|code| status.is_none_or(|expected| code == expected))
     };
@@ -137,7 +144,7 @@ fn await_exit(ctx: &Context, service: &Service, status: Option<u8>) -> bool {
     while start.elapsed() < EXIT_REPORT_TIMEOUT {
         match cluster::list::<Task>(&ctx.client, "/tasks", project_of(service)) {
             Ok(mut tasks) => {
-                tasks.retain(|task| task.service_id == service.id);
+                tasks.retain(|task| is_new_task(task, service, earlier));
                 if tasks.iter().any(is_awaited) {
                     return true;
                 } else if tasks.is_empty() {
@@ -151,6 +158,10 @@ fn await_exit(ctx: &Context, service: &Service, status: Option<u8>) -> bool {
         std::thread::sleep(POLL_INTERVAL_MIN);
     }
     false
+}
+
+fn is_new_task(task: &Task, service: &Service, earlier: &[Task]) -> bool {
+    task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
 }
 
 pub(crate) fn project_of(service: &Service) -> &str {
@@ -177,9 +188,7 @@ pub(crate) fn wait_for_start(
             return Err(CliError::Status(signals::INTERRUPTED));
         }
         let mut tasks = cluster::tasks(&ctx.client, project_of(service))?;
-        tasks.retain(|task| {
-            task.service_id == service.id && earlier.iter().all(|it| it.id != task.id)
-        });
+        tasks.retain(|task| is_new_task(task, service, earlier));
         if let Some(task) =
             tasks.iter().find(|it| it.verdict.has_process() || it.exit_code().is_some())
         {
