@@ -4,10 +4,11 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc::{Sender, channel};
 
 use crate::compose::Project;
-use crate::node::{Node, run_checked};
+use crate::node::Node;
 
 const SERVICES: usize = 4;
 
@@ -25,8 +26,9 @@ fn forward(mut client: UnixStream, daemon: &Path, requests: &Sender<String>) -> 
     client.shutdown(Shutdown::Both)
 }
 
-fn requests_of(project: &Project<'_>, line: &str) -> Vec<String> {
-    let (path, daemon) = (project.node.dir.join("counted.sock"), project.node.socket());
+/// Runs a command, which must exit with `code`, and returns its requests.
+pub(crate) fn requests_of(node: &Node, mut command: Command, code: i32) -> Vec<String> {
+    let (path, daemon) = (node.dir.join("counted.sock"), node.socket());
     let (listener, (sender, requests)) = (UnixListener::bind(&path).unwrap(), channel());
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
@@ -34,7 +36,9 @@ fn requests_of(project: &Project<'_>, line: &str) -> Vec<String> {
             std::thread::spawn(move || forward(client, &daemon, &sender));
         }
     });
-    run_checked(project.command(line).env("SKEP_HOST", format!("unix://{}", path.display())));
+    let output = command.env("SKEP_HOST", format!("unix://{}", path.display())).output().unwrap();
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    std::fs::remove_file(path).unwrap();
     requests.try_iter().collect()
 }
 
@@ -44,7 +48,7 @@ fn an_unchanged_up_reads_each_list_once_and_checks_each_service_once() {
     let services = String::from_iter((0..SERVICES).map(|n| format!("\n  app{n}: *box")));
     let project = Project::new(&node, &services);
     project.ok("up --wait");
-    let requests = requests_of(&project, "up -d");
+    let requests = requests_of(&node, project.command("up -d"), 0);
     let count = |request: &str| requests.iter().filter(|it| *it == request).count();
     assert_eq!(count("POST /skep/services/check"), SERVICES, "{requests:#?}");
     // The second list of tasks has only the outdated ones.

@@ -13,6 +13,7 @@ use serde_json::json;
 
 use crate::busybox::{archive, busybox_archive};
 use crate::cluster::Cluster;
+use crate::compose_requests::requests_of;
 use crate::node::{CommandOutput, Node, SKEP, run_checked};
 
 const QUICK: &str = "--monitor 1";
@@ -144,6 +145,23 @@ fn a_failed_revision_is_undone_as_a_whole_and_not_tried_again() {
 
     Folder::new(&node, 4, WEB).apply(&node, &[QUICK], 0, "runs revision 4");
     assert_eq!(web(&node), "c4 s4 v3");
+}
+
+/// A timer runs the command every minute, and one of those nodes may be metered.
+#[test]
+fn a_run_without_work_sends_no_request_to_the_nodes_of_the_tasks() {
+    let node = Node::swarm();
+    let [old, current] =
+        [1, 2].map(|number| Folder::new(&node, number, WEB).with_image(&node, number));
+    current.apply(&node, &[QUICK], 0, "runs revision 2");
+    let bad =
+        Folder::new(&node, 3, &format!("{WEB}\n  new: {{<<: *app, command: sh -c 'exit 3'}}"));
+    bad.apply(&node, &[PATIENT], 1, "revision 3 has failed");
+    for (folder, code) in [(old, 0), (current, 0), (bad, 1)] {
+        let requests = requests_of(&node, folder.command(&node, &[RESTORING]), code);
+        assert!(requests.iter().any(|it| it == "GET /services"), "{requests:#?}");
+        assert!(!requests.iter().any(|it| it.contains("/skep/nodes/")), "{requests:#?}");
+    }
 }
 
 #[test]

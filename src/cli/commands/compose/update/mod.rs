@@ -87,12 +87,21 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
 }
 
 fn fetch(project: &str, ctx: &Context) -> Result<Snapshot, CliError> {
-    let mut snapshot = Snapshot::fetch_confirmed(&ctx.client, project)?;
+    Snapshot::fetch_confirmed(&ctx.client, project).map(with_updatable_services)
+}
+
+/// Like [`fetch`], but asks no other node, so the states of the tasks may be outdated. A timer's runs
+/// without work must cost a metered worker no traffic.
+fn fetch_from_manager(project: &str, ctx: &Context) -> Result<Snapshot, CliError> {
+    Snapshot::fetch(&ctx.client, project).map(with_updatable_services)
+}
+
+fn with_updatable_services(mut snapshot: Snapshot) -> Snapshot {
     snapshot.services.retain(|Service { spec, .. }| {
         matches!(spec.kind(), ServiceKind::Compose | ServiceKind::Standalone)
     });
     snapshot.services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
-    Ok(snapshot)
+    snapshot
 }
 
 fn apply(args: &Update, mut updater: Updater<'_>, ctx: &mut Context) -> Result<(), CliError> {

@@ -34,7 +34,7 @@ use self::action::{Action, Journal, Situation, Verdict};
 use self::claim::{Claim, Owner};
 use self::folder::Folder;
 use self::steps::{Outcome, Steps};
-use super::{data, fetch, is_unfinished, monitor};
+use super::{data, fetch, fetch_from_manager, is_unfinished, monitor};
 use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
 use crate::client::Client;
@@ -156,7 +156,7 @@ impl<'a> Run<'a> {
             }
             Owner::Running(text) | Owner::Unknown(text) => return self.wait(text, ctx),
         }
-        let before = fetch(project, ctx)?;
+        let before = fetch_from_manager(project, ctx)?;
         let journal = match changes::journal(args, &before, &ctx.client)? {
             // The longer the services run meanwhile, the more writes a restore would remove.
             Journal::Blocked if self.has_waited_for(STANDBY_SUBJECT) => Journal::Irreversible,
@@ -182,6 +182,7 @@ impl<'a> Run<'a> {
             action => action,
         };
         self.waiting = None;
+        let before = fetch(project, ctx)?;
         if action == Action::Apply
             && before.services.iter().any(|it| is_unfinished(it) && !is_marked(it))
         {
@@ -280,7 +281,7 @@ impl<'a> Run<'a> {
         if self.outcome.is_some() {
             return Ok(command(" --restore-data"));
         }
-        let mut services = fetch(self.steps.project, ctx)?.services;
+        let mut services = fetch_from_manager(self.steps.project, ctx)?.services;
         if services.iter().any(is_marked) {
             services.retain(is_marked);
         }
@@ -309,7 +310,8 @@ impl<'a> Run<'a> {
             command_line(retry),
             command_line(&format!("{compose} update --rollback"))
         );
-        let has_points = changes::restore_points(&fetch(project, ctx)?, &ctx.client)?.is_some();
+        let has_points =
+            changes::restore_points(&fetch_from_manager(project, ctx)?, &ctx.client)?.is_some();
         if has_points {
             text += &format!(
                 "\nReturn to the previous revision and its data, and lose the writes since then:\n{}",
