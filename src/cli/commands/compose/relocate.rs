@@ -77,7 +77,10 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
     let restarted =
         Vec::from_iter(followers.iter().copied().filter(|it| runs_elsewhere(it, &tasks, to)));
     let mut standbys = switchover::between(&ctx.client, None, Some(&to.id))?;
-    standbys.retain(|standby| groups.iter().any(|it| switches(it, standby)));
+    standbys.retain(|standby| {
+        groups.iter().any(|it| switches(it, standby))
+            || state.groups.iter().any(|it| is_arriving(it, standby))
+    });
     let staying = state.groups.iter().filter(|it| it.node_id != to.id && !it.obstacle.is_empty());
     let staying = Vec::from_iter(staying.map(describe_obstacle));
     if groups.is_empty() && restarted.is_empty() {
@@ -132,6 +135,13 @@ fn movable<'a>(state: &'a ProjectState, to: &Target) -> Vec<&'a ProjectGroup> {
 fn switches(group: &ProjectGroup, standby: &Standby) -> bool {
     standby.holder_id == group.node_id
         && group.roots.iter().any(|it| standby.covers(it) || standby.excluded.contains(it))
+}
+
+/// A group is listed on the standby's node before its switchover ends, which can still fail.
+fn is_arriving(group: &ProjectGroup, standby: &Standby) -> bool {
+    standby.state == StandbyState::Promoting
+        && standby.node_id == group.node_id
+        && group.roots.iter().any(|it| standby.covers(it))
 }
 
 fn runs_elsewhere(service: &Service, tasks: &[ObservedTask], to: &Target) -> bool {
@@ -351,4 +361,25 @@ fn wait_for_restart(
             Restart::Waiting(obstacle) => Err(failure(obstacle)),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_is_arriving_until_its_switchover_ends() {
+        let roots = vec![DataName::new("shop_data")];
+        let group = ProjectGroup { node_id: "pi2".to_owned(), roots, ..ProjectGroup::default() };
+        for (state, node, data, expected) in [
+            (StandbyState::Promoting, "pi2", "shop_data", true),
+            (StandbyState::Current, "pi2", "shop_data", false),
+            (StandbyState::Promoting, "pi3", "shop_data", false),
+            (StandbyState::Promoting, "pi2", "blog_data", false),
+        ] {
+            let (node_id, data) = (node.to_owned(), vec![DataName::new(data)]);
+            let standby = Standby { state, node_id, data, ..Standby::default() };
+            assert_eq!(is_arriving(&group, &standby), expected, "{standby:?}");
+        }
+    }
 }
