@@ -14,6 +14,7 @@ mod ssh;
 mod ssh_session;
 mod ssh_target;
 pub(crate) mod standbys;
+pub(crate) mod swarm;
 
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;

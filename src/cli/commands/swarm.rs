@@ -15,6 +15,7 @@ use super::{host, managers};
 use crate::args::Command;
 use crate::args::swarm::{Ca, Init, Join, JoinToken, Leave};
 use crate::args::swarm::{Swarm, SwarmCommand};
+use crate::client::swarm;
 use crate::context::Context;
 use crate::defaults::DEFAULT_HOST;
 use crate::error::{CliError, plain};
@@ -233,9 +234,7 @@ pub(crate) fn join_token(args: &JoinToken, ctx: &mut Context) -> Result<(), CliE
         other => return Err(plain(format!("unknown role {other}"))),
     };
     if args.rotate {
-        let swarm: SwarmJson = ctx.client.get("/swarm")?;
-        let path = format!("/swarm/update?version={}&{rotate}=true", swarm.version.index);
-        ctx.client.post(&path, &swarm.spec)?;
+        swarm::edit(&ctx.client, &format!("&{rotate}=true"), &mut |_| Ok(()))?;
         if !args.quiet {
             ctx.print_line(&format!("Successfully rotated {role} join token.\n"))?;
         }
@@ -272,20 +271,20 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Shows the root certificate, or rotates it and waits until every node has a certificate from the
 /// new root.
 pub(crate) fn ca(args: &Ca, ctx: &mut Context) -> Result<(), CliError> {
-    let mut swarm: SwarmJson = ctx.client.get("/swarm")?;
     if !args.rotate {
         if args.cert_expiry.is_some() {
             return Err(plain(
                 "`--cert-expiry` flag requires the `--rotate` flag to update the CA",
             ));
         }
-        return show_root(&swarm, ctx);
+        return show_root(&ctx.client.get("/swarm")?, ctx);
     }
-    swarm.spec.ca_config.force_rotate += 1;
-    if let Some(expiry) = args.cert_expiry {
-        swarm.spec.ca_config.node_cert_expiry = expiry;
-    }
-    ctx.client.post(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
+    swarm::edit(&ctx.client, "", &mut |SwarmJson { spec, .. }| {
+        spec.ca_config.force_rotate += 1;
+        spec.ca_config.node_cert_expiry =
+            args.cert_expiry.unwrap_or(spec.ca_config.node_cert_expiry);
+        Ok(())
+    })?;
     if args.detach {
         return Ok(());
     }

@@ -9,6 +9,7 @@ use skep_model::floating_ip;
 use crate::args::argv::CommandContext;
 use crate::args::help;
 use crate::args::swarm::{UnlockKey as UnlockKeyArgs, Update};
+use crate::client::swarm;
 use crate::context::{Context, columns};
 use crate::error::{CliError, plain};
 use crate::input::prompt;
@@ -28,13 +29,12 @@ pub(crate) fn unlock(ctx: &mut Context) -> Result<(), CliError> {
 /// Shows or rotates the unlock key.
 pub(crate) fn unlock_key(args: &UnlockKeyArgs, ctx: &mut Context) -> Result<(), CliError> {
     if args.rotate {
-        let swarm: Swarm = ctx.client.get("/swarm")?;
-        if !swarm.spec.encryption_config.auto_lock_managers {
-            return Err(plain("cannot rotate because autolock is not turned on"));
-        }
-        let path =
-            format!("/swarm/update?version={}&rotateManagerUnlockKey=true", swarm.version.index);
-        ctx.client.post(&path, &swarm.spec)?;
+        swarm::edit(&ctx.client, "&rotateManagerUnlockKey=true", &mut |Swarm { spec, .. }| {
+            if !spec.encryption_config.auto_lock_managers {
+                return Err(plain("cannot rotate because autolock is not turned on"));
+            }
+            Ok(())
+        })?;
         if !args.quiet {
             ctx.print_line("Successfully rotated manager unlock key.\n")?;
         }
@@ -92,28 +92,30 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         let context = CommandContext { path: "update".to_owned(), info: Update::get_args_info() };
         return ctx.print(&help::render(&context, columns()));
     }
-    let mut swarm: Swarm = ctx.client.get("/swarm")?;
-    let spec = &mut swarm.spec;
-    let locked_before = spec.encryption_config.auto_lock_managers;
-    if let Some(expiry) = cert_expiry {
-        spec.ca_config.node_cert_expiry = *expiry;
-    }
-    if let Some(heartbeat) = dispatcher_heartbeat {
-        spec.dispatcher.heartbeat_period = *heartbeat;
-    }
-    if task_history_limit.is_some() {
-        spec.orchestration.task_history_retention_limit = *task_history_limit;
-    }
-    spec.raft.keep_old_snapshots = max_snapshots.or(spec.raft.keep_old_snapshots);
-    spec.raft.snapshot_interval = snapshot_interval.unwrap_or(spec.raft.snapshot_interval);
-    spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
-    spec.floating_ip = floating_ip.clone().map(|it| if it == "none" { String::new() } else { it });
-    spec.managers = *managers;
-    spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
-    let locked = spec.encryption_config.auto_lock_managers;
-    let sets_floating_ip = spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
-    let path = format!("/swarm/update?version={}", swarm.version.index);
-    super::node::print_warnings(&ctx.client.post(&path, &swarm.spec)?)?;
+    let mut locked_before = false;
+    let (swarm, response) = swarm::edit(&ctx.client, "", &mut |Swarm { spec, .. }| {
+        locked_before = spec.encryption_config.auto_lock_managers;
+        if let Some(expiry) = cert_expiry {
+            spec.ca_config.node_cert_expiry = *expiry;
+        }
+        if let Some(heartbeat) = dispatcher_heartbeat {
+            spec.dispatcher.heartbeat_period = *heartbeat;
+        }
+        if task_history_limit.is_some() {
+            spec.orchestration.task_history_retention_limit = *task_history_limit;
+        }
+        spec.raft.keep_old_snapshots = max_snapshots.or(spec.raft.keep_old_snapshots);
+        spec.raft.snapshot_interval = snapshot_interval.unwrap_or(spec.raft.snapshot_interval);
+        spec.orchestration.rebalance = rebalance.or(spec.orchestration.rebalance);
+        spec.floating_ip =
+            floating_ip.clone().map(|it| if it == "none" { String::new() } else { it });
+        spec.managers = *managers;
+        spec.encryption_config.auto_lock_managers = autolock.unwrap_or(locked_before);
+        Ok(())
+    })?;
+    let locked = swarm.spec.encryption_config.auto_lock_managers;
+    let sets_floating_ip = swarm.spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
+    super::node::print_warnings(&response)?;
     ctx.print_line("Swarm updated.")?;
     if locked && !locked_before {
         ctx.print_line("")?;

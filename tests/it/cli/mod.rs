@@ -229,6 +229,23 @@ fn scale_retries_on_a_version_conflict() {
     assert_eq!(attempts, 10);
 }
 
+/// The leader writes the cluster's object too, for example just after a site has formed.
+#[test]
+fn changes_of_the_cluster_retry_on_a_version_conflict() {
+    let spec = json!({"EncryptionConfig": {"AutoLockManagers": true}});
+    let commands =
+        ["update --rebalance", "join-token --rotate worker", "unlock-key --rotate", "ca --rotate"];
+    for command in commands {
+        let mock = Mock::start(vec![
+            ("POST /v1.51/swarm/update", error_response(500, "update out of sequence")),
+            ("GET /v1.51/swarm", ok(json!({"Version": {"Index": 7}, "Spec": spec}))),
+        ]);
+        let output = mock.run(&Vec::from_iter(command.split(' ')));
+        let attempts = mock.requests().iter().filter(|it| it.line.starts_with("POST ")).count();
+        assert_eq!(attempts, 5, "{command}: {output}");
+    }
+}
+
 /// A second rollback would undo the first, and an unreachable registry must be reported only once.
 #[test]
 fn rollback_and_image_lookup_are_not_repeated() {
