@@ -392,7 +392,13 @@ fn stop_redundant(
     let serves = |it: &ActiveTask| is_reachable(&it) && is_running(&it) && !it.outdated;
     // The oldest working task keeps the slot, so a returning task beats its replacement.
     let oldest_working = active.iter().position(|it| serves(it) && it.is_working);
-    if let Some(index) = oldest_working.or_else(|| active.iter().rposition(serves)) {
+    // The update decides whether an unhealthy task may replace a working one.
+    let is_replaced_by_update = |it: &ActiveTask| {
+        is_reachable(&it) && it.is_working && tx.task(it.id).is_some_and(|it| tx.is_outdated(it))
+    };
+    let awaits_update = update::is_in_progress(tx) && active.iter().any(is_replaced_by_update);
+    let newest_running = active.iter().rposition(serves).filter(|_| !awaits_update);
+    if let Some(index) = oldest_working.or(newest_running) {
         let awaited = awaited_task(tx, service_state, wake, &active[..index]);
         for (position, it) in active.iter().enumerate() {
             if position == index || Some(it.id) == awaited {

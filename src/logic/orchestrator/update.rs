@@ -421,7 +421,7 @@ pub(super) fn is_paused(service: &Service) -> bool {
     status.is_some_and(|it| matches!(it.state, UpdateState::Paused | UpdateState::RollbackPaused))
 }
 
-fn is_in_progress(tx: &Transaction<'_>) -> bool {
+pub(super) fn is_in_progress(tx: &Transaction<'_>) -> bool {
     let status = tx.service().update_status.as_ref();
     status
         .is_some_and(|it| matches!(it.state, UpdateState::Updating | UpdateState::RollbackStarted))

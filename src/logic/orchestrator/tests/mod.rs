@@ -20,6 +20,7 @@
 //! rollback | remove | forget (what is held in memory) | clock SECONDS (wall clock, ahead or back)
 //! workers SECONDS (how far their wall clocks are off)
 //! is N… starting|running|complete|failed|rejected|shutdown | hold N… failed (its address is not yet free)
+//! unhealthy N (it runs, and fails its health check)
 //! claim VOLUME NODE (of another service) | release VOLUME | has NODE VOLUME|- [remote] | level N
 //! prepare (all successors in an update) | run (all desired tasks) | stop (all undesired tasks) | advance SECONDS | ps
 //! ```
@@ -373,6 +374,15 @@ impl Harness {
         self.write(changes);
     }
 
+    /// A container of Compose keeps running when its health check fails.
+    fn report_unhealthy(&mut self, number: usize) {
+        let task = self.store.tasks().find(|task| self.numbers[&task.id] == number);
+        let mut task = task.expect("a task of that number").as_ref().clone();
+        task.status = status(TaskState::Running, self.now().wall, "reported");
+        task.status.mark_unhealthy();
+        self.put(Object::Task(Box::new(task)));
+    }
+
     fn advance(&mut self, end: Time) {
         for _ in 0..1_000 {
             let Some(at) = self.wake.filter(|at| *at <= end) else { break };
@@ -418,12 +428,12 @@ impl Harness {
             "forget" => self.service_state = ServiceState::default(),
             "workers" => self.worker_clock_offset = parse_seconds(rest),
             "clock" => self.wall = self.wall.saturating_add_signed(parse_seconds(rest)),
+            "unhealthy" => self.report_unhealthy(rest.parse().expect("a task's number")),
             "is" | "hold" => {
-                let mut args: Vec<&str> = rest.split(' ').collect();
-                let state = parse_state(args.pop().expect("a state"));
-                let numbers: Vec<usize> =
-                    args.iter().map(|keyword| keyword.parse().unwrap()).collect();
-                self.report_state(|number, _| numbers.contains(&number), state, keyword == "hold");
+                let (numbers, state) = rest.rsplit_once(' ').expect("tasks and a state");
+                let is_named =
+                    |number: usize| numbers.split(' ').any(|it| it.parse() == Ok(number));
+                self.report_state(|it, _| is_named(it), parse_state(state), keyword == "hold");
             }
             "run" => {
                 let states = self.states.clone();
@@ -612,6 +622,6 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adoption, attempts, backoff, devices, drain, drain_lost, drain_start_first, failover, failure, global, history, home, global_port, host_port, jobs, jobs_paused, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health,
+    adoption, attempts, backoff, devices, drain, drain_lost, drain_start_first, failover, failure, global, history, home, global_port, host_port, jobs, jobs_paused, lease, load_disk, load_memory, nodes, returning, rollback, rollout, scale, schedule, update_health, update_unhealthy_pause, update_unhealthy_rollback,
     update_nodes, handover, unplaced, unwanted, update_failed, volumes, volumes_scale, volumes_shared, volumes_update
 }
