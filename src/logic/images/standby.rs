@@ -3,7 +3,7 @@
 //!
 //! That covers replicated services and scheduled jobs with a digest. A node of another architecture
 //! gets its copy from the registry, without credentials. A copy that the user removes returns only
-//! after a later change of the services or nodes.
+//! after a later change of the services or nodes. A metered worker gets no image that it does not run.
 
 use std::cmp::Reverse;
 
@@ -58,6 +58,10 @@ pub(crate) fn is_eligible(service: &Service, node: &Node) -> bool {
         && has_devices(node, task)
 }
 
+fn is_metered(view: &View, node: &Node) -> bool {
+    node.description.outbound_only.is_some() && view.dispatcher.metered_ping_interval().is_some()
+}
+
 /// The services whose images need a check. Their image has started or has a digest, so it exists.
 #[must_use]
 pub fn needs(view: &View) -> Vec<Need> {
@@ -66,7 +70,10 @@ pub fn needs(view: &View) -> Vec<Need> {
         let tasks = view.tasks.iter().filter(|task| task.service == service.id && task.is_active());
         let tasks: Vec<_> = tasks.filter(|task| task.spec.container.image == *image).collect();
         let ready = view.nodes.iter().filter(|(_, state)| *state == NodeState::Ready);
-        let eligible = ready.filter(|(node, _)| is_eligible(service, node));
+        let has_task = |node: &Node| tasks.iter().any(|task| task.node == Some(node.id));
+        let eligible = ready.filter(|(node, _)| {
+            is_eligible(service, node) && (has_task(node) || !is_metered(view, node))
+        });
         let eligible: BTreeSet<_> = eligible.map(|(node, _)| node.id).collect();
         let with_task = tasks.iter().filter_map(|task| task.node);
         let with_task: BTreeSet<_> = with_task.filter(|node| eligible.contains(node)).collect();
@@ -159,6 +166,17 @@ mod tests {
         assert_eq!(plan_after(silent), Some(Plan::NoResponse));
         let pulled = HeldImage { loaded: false, ..image(1) };
         assert_eq!(plan_after(|_, it| set(it, 1, vec![pulled.clone()], 1)), fetch(&[2, 3, 4]));
+    }
+
+    #[test]
+    fn a_metered_worker_gets_no_second_copy() {
+        let behind_nat = |view: &mut View, seconds| {
+            view.dispatcher.heartbeat = skep_base::time::Span::from_secs(seconds);
+            let node = Arc::make_mut(&mut view.nodes[1].0);
+            node.description.outbound_only = "192.168.1.2:7947".parse().ok();
+        };
+        assert_eq!(plan_after(|view, _| behind_nat(view, 1)), fetch(&[2, 3]));
+        assert_eq!(plan_after(|view, _| behind_nat(view, 60)), fetch(&[3]));
     }
 
     #[test]
