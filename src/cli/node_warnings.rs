@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
 use skep_model::engine::diagnosis::{
-    KIND_DATA_ROOT, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, KIND_STORAGE,
-    NodeWarnings, Warning,
+    KIND_DATA_ROOT, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, KIND_SITE,
+    KIND_STORAGE, NodeWarnings, Warning,
 };
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::task::{Task, TaskSpec};
+use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::sharing::SERVICE_PREFIX;
@@ -24,6 +25,7 @@ use super::client::{Client, encode};
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
+use crate::images::NODE_TIMEOUT_SECS;
 use crate::json;
 use crate::message::with_own_names;
 use crate::text::{capitalize, ellipsis};
@@ -370,6 +372,16 @@ fn ingress_ports(service: &Service) -> Vec<String> {
         .collect()
 }
 
+/// A machine that waits for its site must not get the usual advice, which is `init` or `join`.
+pub(crate) fn explain_site(error: CliError, client: &Client) -> CliError {
+    if error.code() != ErrorCode::NotInSwarm {
+        return error;
+    }
+    let warnings = fetch(client, NODE_TIMEOUT_SECS).unwrap_or_default().warnings;
+    let of_site = warnings.into_iter().find(|warning| warning.kind == KIND_SITE);
+    of_site.map_or(error, |it| plain(format!("this machine is in no cluster yet: {}", it.text)))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -390,11 +402,7 @@ mod tests {
             Ok(serde_json::from_value(json).unwrap())
         };
         let error = |status| {
-            Err(CliError::Daemon {
-                status,
-                code: skep_model::error_code::ErrorCode::Other,
-                problem: Problem::default(),
-            })
+            Err(CliError::Daemon { status, code: ErrorCode::Other, problem: Problem::default() })
         };
         for (response, port, has_tasks, expected) in [
             (response(), Some("80/tcp"), false, "tcp"),

@@ -293,7 +293,7 @@ pub(super) fn loaded_image_warning(engine: &dyn Engine, template: &TaskSpec) -> 
     (loaded != digest && !is_platform()).then(|| {
         format!(
             "The service does not use the image that was loaded as {tag} on this node. Name it as \
-             {tag}@{}, or remove it with 'skep image rm'.",
+             {tag}@{}, or remove it with 'skep image rm {tag}'.",
             loaded
         )
     })

@@ -39,7 +39,10 @@ impl<'a> Project<'a> {
             }
             _ => return None,
         };
-        let command = format!("skep compose update --from DIR{flag}");
+        // Without this option, another failure would leave the data half migrated.
+        let has_standby = self.parts.iter().any(|part| !self.standbys_of(part).is_empty());
+        let restore = if has_standby { " --restore-data" } else { "" };
+        let command = format!("skep compose update --from DIR{restore}{flag}");
         Some(Problem::new(cause).run("send a newer one, or fix the cause and run", command))
     }
 

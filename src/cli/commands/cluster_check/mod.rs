@@ -90,7 +90,7 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
                     .mention("run", "skep upgrade FILE"),
             ));
         }
-        response => response?,
+        response => response.map_err(|error| node_warnings::explain_site(error, &ctx.client))?,
     };
     for project in cluster.projects.iter_mut().filter(|it| is_held_by_backup(&it.name)) {
         project.stopped_by_backup.clear();

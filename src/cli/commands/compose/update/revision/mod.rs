@@ -23,9 +23,7 @@ mod steps;
 
 use std::time::{Duration, Instant};
 
-use skep_model::engine::diagnosis::KIND_SITE;
 use skep_model::engine::service::Service;
-use skep_model::error_code::ErrorCode;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
 use skep_model::revision::{LEVEL, Revisions};
@@ -37,14 +35,12 @@ use self::steps::{Outcome, Steps};
 use super::{data, fetch, fetch_from_manager, is_unfinished, monitor};
 use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
-use crate::client::Client;
 use crate::client::data::feature_level;
 use crate::context::Context;
 use crate::deploy::load::LoadOptions;
 use crate::error::{CliError, plain, report};
-use crate::images::NODE_TIMEOUT_SECS;
 use crate::message::command_line;
-use crate::node_warnings;
+use crate::node_warnings::explain_site;
 use crate::update_lock::lock;
 
 /// The time between two looks at another manager's attempt, or at the nodes of a rollback.
@@ -80,16 +76,6 @@ pub(super) fn resume(args: &Update, project: &str, ctx: &mut Context) -> Result<
         return Err(plain(problem.advise("run this command without --dry-run")));
     }
     Run::new(args, project, None, ctx)?.finish(ctx)
-}
-
-/// A machine that waits for its site must not get the usual advice, which is `init` or `join`.
-fn explain_site(error: CliError, client: &Client) -> CliError {
-    if error.code() != ErrorCode::NotInSwarm {
-        return error;
-    }
-    let warnings = node_warnings::fetch(client, NODE_TIMEOUT_SECS).unwrap_or_default().warnings;
-    let of_site = warnings.into_iter().find(|warning| warning.kind == KIND_SITE);
-    of_site.map_or(error, |it| plain(format!("this machine is in no cluster yet: {}", it.text)))
 }
 
 fn check_flags(args: &Update, files: &LoadOptions) -> Result<(), CliError> {
