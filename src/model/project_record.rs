@@ -163,12 +163,15 @@ impl ProjectRecord {
         self.folders.push(folder);
     }
 
-    /// Treats a known folder as if it had made the last deploy, so that it may deploy older files.
+    /// Treats a folder as if it had the files of the last deploy. It may then deploy any files, and is
+    /// outdated once another folder has deployed.
     pub fn mark_folder_current(&mut self, node: Option<NodeId>, path: &str) {
         let Some(checksum) = self.folders.last().map(|last| last.checksum) else { return };
-        if let Some(folder) = self.folders.iter_mut().find(|it| it.node == node && it.path == path)
-        {
-            folder.checksum = checksum;
+        if let Some(known) = self.folders.iter_mut().find(|it| it.node == node && it.path == path) {
+            known.checksum = checksum;
+        } else {
+            self.folders.drain(..self.folders.len().saturating_sub(FOLDERS_MAX - 1));
+            self.folders.insert(0, Folder { node, path: path.to_owned(), checksum });
         }
     }
 

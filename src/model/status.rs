@@ -243,6 +243,12 @@ impl engine::service::Service {
         self.update_status.iter().any(|status| Hold::decode(&status.message).is_some())
     }
 
+    /// Whether the last change of the service was a rollback that has ended.
+    #[must_use]
+    pub fn was_rolled_back(&self) -> bool {
+        self.update_status.as_ref().is_some_and(|it| it.state == UpdateState::RollbackCompleted)
+    }
+
     /// The ID of the task whose failure paused the update or rolled it back, from Docker's message.
     #[must_use]
     pub fn failed_task(&self) -> Option<&str> {

@@ -26,6 +26,7 @@ use skep_model::service::Labels;
 use skep_model::update_labels::UpdateLabels;
 
 use super::deploy_plan::status;
+use super::project_files::node_with_folder;
 use super::project_record::edit;
 use super::{node, standby};
 use crate::convert;
@@ -70,6 +71,8 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         let named = services.filter(|service| names.contains(&service.spec.name.to_string()));
         BTreeMap::from_iter(named.map(|service| (service.id, service.spec.task.force_update)))
     });
+    let folder = Some(&change.current_folder).filter(|path| !path.is_empty());
+    let folder_node = folder.and_then(|path| node_with_folder(engine, &view, path)).map(|it| it.id);
     let is_outdated = Cell::new(false);
     edit(engine, name, &|record| {
         if let Some(RevisionsSwap { old, new }) = &change.revisions {
@@ -83,7 +86,9 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
             record.history.stopped_by_backup.clone_from(stopped);
         }
         record.history.is_restored |= !restored.is_empty();
-        record.mark_folder_current(view.node, &change.restored_folder);
+        if !change.current_folder.is_empty() {
+            record.mark_folder_current(folder_node, &change.current_folder);
+        }
         let ProjectChange { home, forget_standby, pending_standbys, restoring, .. } =
             change.clone();
         record.home = home.unwrap_or_else(|| record.home.clone());

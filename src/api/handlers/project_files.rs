@@ -5,6 +5,7 @@ use skep_daemon::engine::Engine;
 use skep_logic::command::Command;
 use skep_logic::view::View;
 use skep_model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
+use skep_model::node::Node;
 use skep_model::problem::Problem;
 use skep_model::project_record::Folder;
 
@@ -65,6 +66,17 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     Ok(Reply::empty(204))
 }
 
+/// This node, if it has the folder. The client may be on another machine.
+pub(super) fn node_with_folder<'a>(
+    engine: &dyn Engine,
+    view: &'a View,
+    path: &str,
+) -> Option<&'a Node> {
+    let status = engine.volume_data().and_then(|it| it.status(&path.into(), false, false));
+    let (node, _) = view.nodes.iter().find(|(node, _)| Some(node.id) == view.node)?;
+    status.is_ok_and(|it| it.exists).then_some(node)
+}
+
 /// `old` has the files that were stored until now.
 fn record_folder(
     engine: &dyn Engine,
@@ -73,13 +85,7 @@ fn record_folder(
     new: &ProjectFiles,
     old: Option<&ProjectFiles>,
 ) -> Result<(), ApiError> {
-    // The client may be on another machine.
-    let status =
-        engine.volume_data().and_then(|it| it.status(&new.directory.as_str().into(), false, false));
-    let own = view
-        .nodes
-        .iter()
-        .find(|it| Some(it.0.id) == view.node && status.as_ref().is_ok_and(|it| it.exists));
+    let own = node_with_folder(engine, view, &new.directory);
     let folder = |files: &ProjectFiles, node| Folder {
         node,
         path: files.directory.clone(),
@@ -89,8 +95,8 @@ fn record_folder(
         if record.folders.is_empty() {
             record.folders.extend(old.map(|it| folder(it, None)));
         }
-        record.add_folder(folder(new, own.map(|it| it.0.id)));
-        if let Some((node, _)) = own.filter(|_| record.home.is_empty()) {
+        record.add_folder(folder(new, own.map(|it| it.id)));
+        if let Some(node) = own.filter(|_| record.home.is_empty()) {
             record.home = node.display_name();
         }
     })

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use skep_base::collections::BTreeMap;
 use skep_compose::stack::Stack;
-use skep_model::engine::project::ProjectFiles;
+use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::service::Service;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
@@ -87,6 +87,24 @@ pub(crate) fn check_deploy(
         (None, _) => return Ok(()),
     };
     Err(plain(problem.advise(", or add --trust-folder")))
+}
+
+/// Refuses to save an older or a failed revision, which a restore would start on the current data.
+pub(crate) fn check_backup(
+    project: &str,
+    saved: Option<Revision>,
+    state: &ProjectState,
+) -> Result<(), CliError> {
+    let Some((saved, revisions)) = saved.zip(state.revisions.as_ref()) else { return Ok(()) };
+    let is_wrong =
+        |current: &Revision| saved.number < current.number || revisions.has_failed(saved);
+    let Some(current) = revisions.current.filter(is_wrong) else { return Ok(()) };
+    let cause = format!(
+        "no backup was written: this folder has revision {}, and project {project} runs {}",
+        saved.number, current.number
+    );
+    let command = format!("skep compose checkout --force -o . {}", argument(project));
+    Err(plain(Problem::new(cause).mention("make it in a folder of its own, after", command)))
 }
 
 /// Ends an unfinished revision without a rollback, because the user deploys other files.

@@ -132,8 +132,8 @@ engine! {
             restored: Vec<SavedService>,
             /// The keys of those among them whose tags that deploy must not move.
             shared_tags: Vec<String>,
-            /// The folder on this node into which a restore has written the project's files.
-            restored_folder: String,
+            /// The folder into which a restore or a checkout has written the project's files.
+            current_folder: String,
             /// The full names of the services that a backup is about to stop.
             stopped_by_backup: Option<Vec<String>>,
             /// A mismatch fails the whole request with status 409.

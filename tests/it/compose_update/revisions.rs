@@ -164,6 +164,33 @@ fn a_run_without_work_sends_no_request_to_the_nodes_of_the_tasks() {
     }
 }
 
+/// A restore would start the saved revision on the data of the current one.
+#[test]
+fn a_backup_refuses_the_folder_of_an_older_or_failed_revision() {
+    let node = Node::swarm();
+    let [old, current] =
+        [1, 2].map(|number| Folder::new(&node, number, WEB).with_image(&node, number));
+    current.apply(&node, &[QUICK], 0, "runs revision 2");
+    let bad =
+        Folder::new(&node, 3, &format!("{WEB}\n  new: {{<<: *app, command: sh -c 'exit 3'}}"));
+    bad.apply(&node, &[PATIENT], 1, "revision 3 has failed");
+    let run_in = |folder: &PathBuf, line: &str| {
+        let mut command = node.command(SKEP);
+        command.current_dir(folder).args(line.split(' ')).stdin(Stdio::null());
+        CommandOutput::from_output(command.output().unwrap())
+    };
+    for folder in [old, bad] {
+        let refusal = run_in(&folder.0, "compose backup ../backup");
+        assert!(refusal.code == 1 && refusal.err.contains("project shop runs 2"), "{refusal:?}");
+    }
+    let own = node.dir.join("own");
+    fs::create_dir(&own).unwrap();
+    for line in ["compose checkout --force -o . shop", "compose backup ../backup"] {
+        let output = run_in(&own, line);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
+}
+
 #[test]
 fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     let node = Node::swarm();
@@ -276,6 +303,8 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
     let first = start_with_standby(&cluster);
     let harmful = with_migration(node, 2, "echo lost >/data/rows; exit 1");
     harmful.apply(node, &[QUICK, RESTORING], 1, "revision 2 has failed, and shop runs revision 1");
+    let check = node.fails(&["check", "--cluster", "--strict"]).out;
+    assert!(check.contains("--from DIR --restore-data --retry"), "{check}");
     assert_runs(node, 1);
 
     with_migration(node, 3, "exit 1").apply(node, &[QUICK], 1, "Revision 3 is unfinished");

@@ -40,7 +40,7 @@ step_backup() {
   local flags=('' --stop --with-images)
   local flag=${flags[RANDOM % 3]}
   [ "$flag" != --stop ] || interrupts_traffic
-  try_backup "skep compose backup $flag $backup" || die "the backup has failed: $output"
+  try_backup "${before_backup:-}skep compose backup $flag $backup" || die "the backup has failed: $output"
 }
 
 # The nightly backup runs after an accident, and must keep the previous one.   usage: refused_backup CAUSE

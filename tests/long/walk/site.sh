@@ -18,7 +18,7 @@ declare -A steps=(
   [running]="good_revision good_revision good_revision bad_revision bad_revision damaged_revision slow_revision
     power_cut_in_revision power_cut_in_revision revision_without_uplink reboot daemon_restart pause_in_job power_cut
     short_power_cut long_power_cut short_partition long_partition starved_node replace_board replace_board
-    read_only_card uplink_outage new_uplink_address worker_power_cut worker_boots_offline nightly_backup prune"
+    read_only_card uplink_outage new_uplink_address worker_power_cut worker_boots_offline backup prune"
 )
 
 if $uses_defaults; then
@@ -27,6 +27,9 @@ if $uses_defaults; then
 else
   failover_seconds=30 timer_seconds=5 heartbeat_seconds=5 standby_interval=5s replace_after=15
 fi
+
+# The timer's folder may have a revision that has failed.
+before_backup='mkdir -p ../current; cd ../current; skep compose checkout --force -o . shop; '
 
 # The newest revision in the repository, and the one that runs.
 revision=0 applied_revision=0
@@ -260,13 +263,6 @@ step_revision_without_uplink() {
   uplink_up
   wait_for_revision
   allow_loss "$start" "$EPOCHSECONDS"
-}
-
-# The backup has the folder as it is, also if its revision has failed.
-step_nightly_backup() {
-  wait_for_timer "$home"
-  step_backup
-  backup_edit=$edit_count
 }
 
 # --- Replacements ---

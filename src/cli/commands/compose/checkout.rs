@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 
 use skep_base::{base64, escape};
 use skep_compose::translate::clean;
-use skep_model::engine::project::ProjectFiles;
+use skep_model::engine::project::{ProjectChange, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
 use crate::args::compose::Checkout;
+use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::deploy::apply::project_files;
-use crate::error::{CliError, plain};
+use crate::error::{CliError, plain, report};
 use crate::output::atomic_file::AtomicFile;
 
 /// The subfolder for files from outside the project directory. The command writes nowhere else.
@@ -68,6 +69,11 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     if args.force && folder == Path::new(&project.directory) {
         // The folder is current again, so a deploy from it replaces no newer files.
         ctx.client.post(&route, &project)?;
+    } else {
+        // A later deploy from elsewhere then makes this folder outdated. A read-only socket refuses this.
+        let change =
+            ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
+        report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
     }
     let options = String::from_iter(project.options.iter().map(|it| argument(it) + " "));
     notes.push(format!(

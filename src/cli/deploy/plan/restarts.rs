@@ -76,7 +76,9 @@ pub(crate) fn add(
             Some(_) => !(is_paused && snapshot.has_outdated(current)),
             None => false,
         };
-        service.retry = *spec == current.spec && (is_paused || is_down);
+        // The file is back at the definition that runs. The write ends the report of the rollback.
+        let accepts_rollback = current.was_rolled_back() && !options.keep_definitions;
+        service.retry = *spec == current.spec && (is_paused || is_down || accepts_rollback);
         if (is_requested || is_down) && keeps_tasks {
             spec.task_template.force_update = spec.task_template.force_update.wrapping_add(1);
         }

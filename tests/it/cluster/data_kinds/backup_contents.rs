@@ -67,6 +67,34 @@ fn a_backup_without_options_saves_the_project_as_it_was_deployed() {
 }
 
 #[test]
+fn a_backup_names_external_secrets_and_a_definition_that_was_rolled_back() {
+    let site = Site::new(1);
+    let write = |command: &str| {
+        let keys = "secrets: [token], deploy: {update_config: {failure_action: rollback}}";
+        site.compose_file(&[format!("web: image: plain, command: {command}, {keys}")]);
+        let file = fs::read_to_string(site.path(PI1, "~/app/compose.yaml")).unwrap();
+        site.put(PI1, "~/app/compose.yaml", &(file + "secrets: {token: {external: true}}\n"));
+    };
+    site.run("secret create token -");
+    write("sleep 9999");
+    site.run("compose up -d");
+    write("sh -c 'exit 3'");
+    site.fails("compose up --wait");
+    let state = "service inspect -f {{.UpdateStatus.State}} app_web";
+    site.wait_for_output(state, "rollback_completed\n");
+    let warnings = site.run("compose backup ../backup").err;
+    assert_has(&warnings, &["external secret token", "service web was rolled back"]);
+
+    // The corrected file has the definition that already runs.
+    write("sleep 9999");
+    let container = site.run("compose ps -q").out;
+    site.run("compose up -d");
+    assert_eq!(site.run("compose ps -q").out, container);
+    assert!(!site.run("compose backup ../backup").err.contains("rolled back"));
+    assert_eq!(site.problems(), "");
+}
+
+#[test]
 fn a_backup_leaves_out_other_backups_in_the_folder_and_in_binds() {
     let site = Site::new(1);
     site.compose_file(&["db: image: plain, volumes: ['~/files:/data']"]);

@@ -117,6 +117,22 @@ fn deploy_from_other_folder(site: &mut Site) {
 }
 
 #[test]
+fn a_checkout_in_another_place_is_outdated_after_the_next_deploy() {
+    let mut site = Site::new(1);
+    site.compose_file(&["db: image: plain"]);
+    site.run("compose -p app up -d");
+    site.run("compose checkout -o ../copy app");
+    site.compose_file(&["db: image: plain, command: sleep 9999"]);
+    site.run("compose -p app up -d");
+    site.folder = "copy";
+    for command in ["up -d", "backup ../backup"] {
+        assert_has(&site.fails(&format!("compose -p app {command}")), &["folder is outdated"]);
+    }
+    site.run("compose checkout --force -o . app");
+    site.run("compose -p app backup ../backup");
+}
+
+#[test]
 fn a_restored_folder_is_not_outdated() {
     let mut site = deployed(&[DB]);
     site.run("compose backup ../backup");

@@ -8,7 +8,7 @@ use skep_compose::project::Project;
 use skep_compose::stack::{Defaults, Stack};
 use skep_compose::translate::translate;
 use skep_model::data_name::DataName;
-use skep_model::engine::project::{ProjectFiles, ProjectState};
+use skep_model::engine::project::{ProjectFile, ProjectFiles, ProjectState};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::problem::Problem;
 
@@ -39,6 +39,13 @@ pub(super) fn find(
         differences.push("the saved files need variables of the shell, which no backup has".into());
         return differences;
     };
+    differences.extend(external_payloads(&stack));
+    for service in project.services.iter().filter(|service| service.was_rolled_back()) {
+        let key = key_of(&service.spec);
+        let text =
+            format!("service {key} was rolled back, and the saved files may be those that failed");
+        differences.push(text.into());
+    }
     let deployed = Vec::from_iter(
         project.services.iter().map(|it| &it.spec).filter(|spec| !spec.kind().is_one_off()),
     );
@@ -62,9 +69,27 @@ pub(super) fn find(
     differences
 }
 
+/// Only the cluster has these, and a restore on another one needs the same values.
+fn external_payloads(stack: &Stack) -> impl Iterator<Item = Problem> {
+    let kinds = [("secret", &stack.secrets), ("config", &stack.configs)];
+    kinds.into_iter().flat_map(|(kind, payloads)| {
+        payloads.iter().filter(|payload| payload.data.is_none()).map(move |payload| {
+            let name = &payload.name;
+            format!("the external {kind} {name} is not in the backup, so keep a copy of its value")
+                .into()
+        })
+    })
+}
+
 fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<Problem> {
+    // The last deploy may have come from another folder.
+    let is_same = |old: &ProjectFile, file: &ProjectFile| {
+        let name = old.path.strip_prefix(&deployed.directory);
+        old.path == file.path
+            || (name.is_some() && name == file.path.strip_prefix(&saved.directory))
+    };
     let edited = saved.files.iter().filter(|file| {
-        deployed.files.iter().any(|old| old.path == file.path && old.data != file.data)
+        deployed.files.iter().any(|old| is_same(old, file) && old.data != file.data)
     });
     edited
         .map(|file| {

@@ -111,7 +111,7 @@ pub(in crate::commands::compose) fn run(
         restoring: Some(String::new()),
         restored: images.services.clone(),
         shared_tags: images.shared_tags(),
-        restored_folder: directory.display().to_string(),
+        current_folder: directory.display().to_string(),
         ..<_>::default()
     })?;
     explain_backup(&manifest, ctx)?;

@@ -30,6 +30,7 @@ use crate::deploy::cluster;
 use crate::deploy::cluster::older_disk;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::load::LoadOptions;
+use crate::deploy::revision;
 use crate::deploy::select::{load_project, load_stack};
 use crate::deploy::spec::key_of;
 use crate::error::{CliError, plain};
@@ -194,6 +195,7 @@ impl Plan {
         if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
             return Err(nothing_to_save(name, target, &stored));
         }
+        revision::check_backup(name, revision::of_folder(&stack, &stored)?, &state)?;
         project_files::check_folder(name, &stored, &state, "", ctx)?;
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
             return Err(plain(problem.prefixed("no backup was written, because of ")));
