@@ -72,8 +72,7 @@ check_backup() {
   chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
 }
 
-# What a rehearsal must not change. A copy gets its own tag of a built image, and a third node that pulls
-# an image for the copy tags it.
+# What a rehearsal must not change. A third node that pulls an image for the copy tags it.
 describe_original() {
   local n
   api_of "$home" /services | jq -c 'map(select(.Spec.Name | startswith("shop_")) | .Spec)'
@@ -81,8 +80,7 @@ describe_original() {
   api_of "$home" /skep/standbys | jq -c 'map(.ID)'
   at_home "$home" 'stat -c "%n %i %Y" shop/{compose.yaml,app.conf,Caddyfile}'
   for n in $(on "$home" volume standby ls --format '{{.From}} {{.Node}}' | tr -d pi); do
-    api_of "$n" /images/json |
-      jq -c 'map([.Id, (.RepoTags[]? | select(test("^(trial|verify)-") | not))] | select(length > 1)) | sort'
+    api_of "$n" /images/json | jq -c 'map(select(.RepoTags | length > 0) | [.Id, .RepoTags]) | sort'
   done
 }
 

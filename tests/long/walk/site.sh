@@ -347,12 +347,14 @@ step_worker_boots_offline() {
   wait_for_worker Ready
 }
 
-# The connections of the last check close within two minutes. The kernel writes back within one.
+# The connections of the last check close within two minutes.
 step_idle_worker() {
   local seconds=180 sent written
   sleep 130
+  card_sync $worker
   sent=$(uplink_bytes) written=$(card_written_bytes $worker)
   sleep $seconds
+  card_sync $worker
   sent=$((($(uplink_bytes) - sent) * 86400 / seconds)) written=$(($(card_written_bytes $worker) - written))
   note "the idle worker exchanges $sent bytes a day"
   ((sent <= 10000000)) || die "the idle worker exchanges more than 10 MB a day"

@@ -86,6 +86,21 @@ fn a_rehearsal_leaves_the_tag_of_a_loaded_image() {
 }
 
 #[test]
+fn a_rehearsal_starts_the_saved_image_if_the_file_names_it_after_the_project() {
+    let mut site = Site::new(1);
+    write_file(&site, "image: app-web, pull_policy: never");
+    let deploy = |version| {
+        load(&site, version);
+        site.run("tag myapp app-web");
+        site.run("compose up -d");
+    };
+    deploy(1);
+    site.run("compose backup ../backup");
+    deploy(2);
+    rehearse(&mut site, "app-web");
+}
+
+#[test]
 fn the_end_of_a_rehearsal_leaves_the_image_of_an_original_that_is_down() {
     let mut site = Site::new(1);
     write_file(&site, "image: myapp, pull_policy: never");

@@ -36,7 +36,14 @@ pub(super) struct RestoredImages<'a> {
 impl<'a> RestoredImages<'a> {
     pub(super) fn new(targets: &'a Targets<'a>) -> Result<Self, CliError> {
         let Targets { manifest, project, client, .. } = targets;
-        let services = manifest.services.iter().map(|it| renamed(it, &manifest.project, project));
+        // A name in the file stays, even if it looks like a generated one.
+        let names_image = |key: &str| {
+            let services = targets.file.and_then(|file| file.root.get("services"));
+            services.and_then(|all| all.get(key)?.str_at("image")).is_some()
+        };
+        let services = manifest.services.iter().map(|it| {
+            if names_image(&it.key) { it.clone() } else { renamed(it, &manifest.project, project) }
+        });
         Ok(Self { targets, nodes: nodes::reachable(client)?, services: services.collect() })
     }
 
