@@ -25,7 +25,6 @@ use super::client::{Client, encode};
 use super::context::Context;
 use super::error::{CliError, plain};
 use super::output::table::natural_cmp;
-use crate::images::NODE_TIMEOUT_SECS;
 use crate::json;
 use crate::message::with_own_names;
 use crate::text::{capitalize, ellipsis};
@@ -377,7 +376,7 @@ pub(crate) fn explain_site(error: CliError, client: &Client) -> CliError {
     if error.code() != ErrorCode::NotInSwarm {
         return error;
     }
-    let warnings = fetch(client, NODE_TIMEOUT_SECS).unwrap_or_default().warnings;
+    let warnings = fetch(client, TIMEOUT_SECS).unwrap_or_default().warnings;
     let of_site = warnings.into_iter().find(|warning| warning.kind == KIND_SITE);
     of_site.map_or(error, |it| plain(format!("this machine is in no cluster yet: {}", it.text)))
 }
