@@ -121,12 +121,24 @@ power_on() {
 # Does what skep.service does at boot.
 start_daemon() { as "root@$1" 'mkdir /run/skep && setsid --fork skep daemon >/run/skep/daemon.log 2>&1 </dev/null'; }
 
+# On cgroup v1, a container that a standby's round has paused cannot end until it is thawed.
+#   usage: thaw_and_check_end INIT_PID TAGS
+thaw_and_check_end() {
+  local tag
+  for tag in $2; do
+    [ ! -d "/sys/fs/cgroup/freezer/skep-$tag" ] ||
+      find "/sys/fs/cgroup/freezer/skep-$tag" -name freezer.state -exec sh -c 'echo THAWED >"$1"' sh {} \;
+  done
+  are_gone "$1"
+}
+
 # Disconnects a machine, kills all its processes and removes its cgroups.
 power_off() {
   local tag tags
   tags=$(as "root@$1" 'nft list tables' | sed -n 's/.* skep_\([0-9a-z]*\)$/\1/p')
   switch_ip "$1" link del "p${addresses[$1]##*.}"
   kill -KILL "${init_pids[$1]}"
+  wait_for "the processes of $1 to end" thaw_and_check_end "${init_pids[$1]}" "$tags"
   wait "${unshare_pids[$1]}" 2>/dev/null || :
   unset "init_pids[$1]"
   for tag in $tags; do
