@@ -72,16 +72,20 @@ check_backup() {
   chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
 }
 
-# What a rehearsal must not change. A third node that pulls an image for the copy tags it.
+# What a rehearsal must not change.
 describe_original() {
-  local n
   api_of "$home" /services | jq -c 'map(select(.Spec.Name | startswith("shop_")) | .Spec)'
   api_of "$home" /skep/volumes | jq -c '[.Volumes[], .Binds[]?] | map(select(.Name | test("shop")) | [.Name, .NodeID, .Claimed])'
   api_of "$home" /skep/standbys | jq -c 'map(.ID)'
   at_home "$home" 'stat -c "%n %i %Y" shop/{compose.yaml,app.conf,Caddyfile}'
+}
+
+# Prints a line for each tag on the nodes of the original's data and its standby.
+list_tags() {
+  local n
   for n in $(on "$home" volume standby ls --format '{{.From}} {{.Node}}' | tr -d pi); do
-    api_of "$n" /images/json | jq -c 'map(select(.RepoTags | length > 0) | [.Id, .RepoTags]) | sort'
-  done
+    api_of "$n" /images/json | jq -r --arg node "pi$n" '.[] | "\($node) \(.RepoTags[]?) \(.Id)"'
+  done | sort
 }
 
 copy_serves_backup() {
@@ -94,8 +98,8 @@ copy_serves_backup() {
 
 # The user starts a copy from the backup beside the original, on other ports.
 step_rehearsal() {
-  local before after
-  before=$(describe_original)
+  local before after tags moved_tags
+  before=$(describe_original) tags=$(list_tags)
   chore "mkdir ../trial; cd ../trial; skep compose restore --force $backup"
   chore "cd ../trial; sed -i 's/\[808/[809/' compose.yaml; skep compose up -d"
   WAIT_SECONDS=90 poll copy_serves_backup || die "the copy does not serve the backup: $output"
@@ -104,6 +108,9 @@ step_rehearsal() {
   chore 'cd ../trial; skep compose down --volumes; cd ..; rm -r trial; sync -f .'
   after=$(describe_original)
   [ "$after" = "$before" ] || die "the rehearsal has changed the original: $(diff <(echo "$before") <(echo "$after"))"
+  # A node that has no such tag gets one when it pulls an image for the copy.
+  moved_tags=$(comm -23 <(echo "$tags") <(list_tags))
+  [ -z "$moved_tags" ] || die "the rehearsal has moved or removed tags: $moved_tags"
 }
 
 # A restore announces the time of its backup. The later rows are gone.
