@@ -70,8 +70,9 @@ pub struct Revisions {
     pub attempt: Option<Attempt>,
     /// The files and the standbys of the current revision are not stored yet. That needs its folder.
     pub lacks_files: bool,
-    /// The number of a whole folder that the command has refused before any change, such as for an
-    /// unknown image. It is newer than the current and the failed ones, and each run tries it again.
+    /// The number of a folder that the command has refused before any change, such as for an unknown
+    /// image or an invalid file. Each run tries it again. It is newer than the failed ones, and equals
+    /// the current one if the folder has changed without a new number.
     pub refused: Option<u64>,
 }
 

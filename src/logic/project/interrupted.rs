@@ -26,12 +26,17 @@ impl<'a> Project<'a> {
             let problem = problem.run("wait for it, or run", format!("{compose} update"));
             return (!revisions.failed.is_empty()).then_some(problem);
         }
+        let mut remedy = "send a newer one, or fix the cause and run";
         let (cause, flag) = match (first, revisions.failed.last(), revisions.current) {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
+            (.., Some(current)) if revisions.refused == Some(current.number) => {
+                remedy = "raise its x-skep.revision or undo the change, and run";
+                (format!("a folder of revision {} has other files", current.number), " --retry")
+            }
             _ if let Some(number) = revisions.refused => {
-                (format!("revision {number} was refused before any change"), "")
+                (format!("revision {number} was refused before any change"), " --retry")
             }
             (_, Some(failed), _) => (format!("revision {} has failed", failed.number), " --retry"),
             (.., Some(current)) if revisions.lacks_files && revisions.attempt.is_none() => {
@@ -43,7 +48,7 @@ impl<'a> Project<'a> {
         let has_standby = self.parts.iter().any(|part| !self.standbys_of(part).is_empty());
         let restore = if has_standby { " --restore-data" } else { "" };
         let command = format!("skep compose update --from DIR{restore}{flag}");
-        Some(Problem::new(cause).run("send a newer one, or fix the cause and run", command))
+        Some(Problem::new(cause).run(remedy, command))
     }
 
     /// Names the services that `compose backup --stop` has not started again.

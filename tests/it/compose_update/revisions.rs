@@ -228,35 +228,68 @@ fn a_refused_revision_fails_the_check_and_keeps_its_number() {
 #[test]
 fn a_damaged_folder_changes_nothing() {
     let node = Node::swarm();
-    Folder::new(&node, 1, WEB).with_image(&node, 1).apply(&node, &[QUICK], 0, "runs revision 1");
+    let first = Folder::new(&node, 1, WEB).with_image(&node, 1);
+    first.apply(&node, &[QUICK], 0, "runs revision 1");
     let task = task_id(&node, "shop_web");
     let next = Folder::new(&node, 2, WEB).with_image(&node, 2);
+    // Returns the listed revision, and then ends the alarm.
     let with_content = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>, text: &str| {
         let (path, whole) = (next.0.join(name), fs::read(next.0.join(name)).unwrap());
         fs::write(&path, change(&whole)).unwrap();
         let output = next.apply(&node, &[QUICK], 1, text);
         assert!(!output.contains("is replaced by an empty string"), "{output}");
         fs::write(&path, whole).unwrap();
+        first.apply(&node, &[QUICK], 0, "Nothing to do");
+        let listed = revision(&node);
+        first.apply(&node, &["--retry"], 0, "Nothing to do");
+        listed
     };
     let replace = |old: &'static str, new: &'static str| {
         move |file: &[u8]| String::from_utf8_lossy(file).replace(old, new).into_bytes()
     };
     let flip = |file: &[u8]| [&file[..90_000], &[!file[90_000]], &file[90_001..]].concat();
-    with_content("images/app.tar", &|file| file[..file.len() / 2].to_vec(), "cannot load");
-    with_content("images/app.tar", &flip, "cannot load");
-    with_content("compose.yaml", &replace("x-skep: {revision: 2}", ""), "has no revision");
-    with_content("compose.yaml", &replace("revision: 2", "revision: 2.1"), "a whole number");
-    with_content("compose.yaml", &replace("revision: 2", "revision: 1"), "with other files");
-    with_content("compose.yaml", &replace("name: shop", ""), "has no project name");
-    with_content("compose.yaml", &replace("file: config", "file: absent"), "absent");
-    with_content("compose.yaml", &replace("sleep 999", "sleep $TIME"), "for the variable TIME");
+    let refused = "1 (2 refused)";
+    let cut = |file: &[u8]| file[..file.len() / 2].to_vec();
+    assert_eq!(with_content("images/app.tar", &cut, "cannot load"), refused);
+    assert_eq!(with_content("images/app.tar", &flip, "cannot load"), refused);
+    for (old, new, text, listed) in [
+        ("x-skep: {revision: 2}", "", "has no revision", "1"),
+        ("revision: 2", "revision: 2.1", "a whole number", "1"),
+        ("revision: 2", "revision: 1", "with other files", "1 (1 refused)"),
+        ("revision: 2}", "revision: 1}\n[", "compose.yaml", "1"),
+        ("name: shop", "", "has no project name", "1"),
+        ("services:", "services: [", "compose.yaml", refused),
+        ("file: config", "file: absent", "absent", refused),
+        ("sleep 999", "sleep $TIME", "for the variable TIME", refused),
+    ] {
+        assert_eq!(with_content("compose.yaml", &replace(old, new), text), listed, "{new}");
+    }
     let sums = "sha256sum compose.yaml config secret images/* >SHA256SUMS";
     run_checked(Command::new("sh").args(["-c", sums]).current_dir(&next.0));
-    with_content("config", &|_| b"c1 ".to_vec(), "config has another checksum");
-    with_content("SHA256SUMS", &|_| Vec::new(), "is not listed");
+    let outdated = |_: &[u8]| b"c1 ".to_vec();
+    assert_eq!(with_content("config", &outdated, "config has another checksum"), refused);
+    assert_eq!(with_content("SHA256SUMS", &|_| Vec::new(), "is not listed"), refused);
     assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1".to_owned(), task));
     assert_eq!(node.ok(&["run", "--rm", "app", "sh", "-c", "echo $V"]), "1", "the tag");
     next.apply(&node, &[QUICK], 0, "runs revision 2");
+}
+
+#[test]
+fn a_change_without_a_new_number_fails_the_check() {
+    let node = Node::swarm();
+    node.load_busybox("app:latest");
+    let check = || node.skep(&["check", "--cluster", "--strict"]).out;
+    let first = Folder::new(&node, 1, WEB);
+    first.apply(&node, &[QUICK], 0, "runs revision 1");
+    let first = first.with_image(&node, 1);
+    first.apply(&node, &[QUICK], 1, "with other files");
+    assert_eq!(revision(&node), "1", "the copy only adds an archive");
+
+    fs::write(first.0.join("config"), "edited").unwrap();
+    first.apply(&node, &[QUICK], 1, "with other files");
+    assert!(check().contains("a folder of revision 1 has other files"), "{}", check());
+    Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "runs revision 2");
+    assert!(!check().contains("other files"), "{}", check());
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

@@ -4,8 +4,8 @@
 #
 # Each round copies a new revision to the cards of all boards, or of one. A timer on each board then runs
 # `skep compose update --from DIR --restore-data`. In some rounds a damaged copy arrives first, which must
-# change nothing. In half of the rounds, one board or all three lose power during the attempt, or just
-# after it. A client on the LAN inserts rows all the time. After each round:
+# be listed as refused and change nothing. In half of the rounds, one board or all three lose power during
+# the attempt, or just after it. A client on the LAN inserts rows all the time. After each round:
 # - every container, its config, secret and image, and the database's schema belong to one revision;
 # - that revision is the last good one, `compose ls` shows it, and it has never fallen;
 # - PostgreSQL lacks only rows from an attempt that was rolled back, or from the 90 s before a failover;
@@ -177,11 +177,13 @@ verify_exit_statuses() {
   done
 }
 
+# usage: verify_run_changes_nothing LISTING_AFTERWARDS
 verify_run_changes_nothing() {
   print_state >"$swarm_dir/state"
   run_once
   verify_exit_statuses "${nodes[@]}"
   print_state | diff "$swarm_dir/state" - >&2 || die "a run that has nothing to apply changed the project"
+  verify_listed_revision "$1"
 }
 
 lists_revision() { [ "$(listed_revision 1)" = "$1" ]; }
@@ -304,7 +306,7 @@ offer_damaged_folder() {
   cp -r "$1" "$1.damaged"
   damage_folder "$1.damaged" "$2"
   deliver "$1.damaged" "${@:3}"
-  verify_run_changes_nothing
+  verify_run_changes_nothing "${applied[revision]} (${next[revision]} refused)"
   rm -r "$1.damaged"
   totals[damaged]=$((totals[damaged] + 1))
 }
@@ -354,7 +356,7 @@ run_round() {
   verify_services
   verify_stored_configs
   verify_data
-  verify_run_changes_nothing
+  verify_run_changes_nothing "$listing"
   verify_lost_rows "$lost_from_ms" "$lost_to_ms"
   verify_revision_history "$previous"
   wait_until_ready_for_revision

@@ -79,7 +79,6 @@ print_state() {
   api_of 1 /services | jq -er '.[] | "service \(.Spec.Name) \(.Spec | tojson)"' | sort
   api_of 1 /configs | jq -er '.[] | "config \(.Spec.Name)"' | sort
   api_of 1 /secrets | jq -er '.[] | "secret \(.Spec.Name)"' | sort
-  listed_revision 1
 }
 
 # Prints the revision that each board lists in turn. A board without power or without a leader lists none.

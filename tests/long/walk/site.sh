@@ -226,12 +226,13 @@ step_slow_revision() {
   wait_for_revision
 }
 
-# A damaged folder changes nothing. The next revision replaces it.
+# A damaged folder is reported, and changes nothing. The next revision replaces it.
 step_damaged_revision() {
   local before
   before=$(containers)
   commit_revision damaged
-  wait_for_timer "$home"
+  wait_for_listing "$applied_revision ($revision refused)"
+  wait_for_report "evision $revision was refused"
   [ "$(containers)" = "$before" ] || die "a damaged revision has changed the containers"
   step_good_revision
 }

@@ -20,6 +20,7 @@ use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::revision::Revision;
 
+use super::refusal;
 use crate::client::{Client, Payload, encode, nodes};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
@@ -67,8 +68,15 @@ impl Folder {
             needs_all_variables: true,
             ..options
         };
+        Self::load(directory.clone(), &options, client).inspect_err(|_| {
+            let files = options.host.read.borrow();
+            refusal::record_invalid(client, &directory, options.name.as_deref(), &files);
+        })
+    }
+
+    fn load(directory: PathBuf, options: &LoadOptions, client: &Client) -> Result<Self, CliError> {
+        let (project, stack) = load_stack(options)?;
         let image_files = image_files(&directory)?;
-        let (project, stack) = load_stack(&options)?;
         let refuse = |cause: &str, remedy: &str| {
             let cause = format!("{} {cause}", directory.display());
             plain(Problem::new(cause).advise(format!("{remedy}, or finish copying the folder")))
@@ -79,7 +87,7 @@ impl Folder {
         if project.is_named_after_directory {
             return Err(refuse("has no project name", "add 'name: NAME' to its Compose file"));
         }
-        let files = project_files::collect(&project, &options, client);
+        let files = project_files::collect(&project, options, client);
         let revision = revision::of_folder(&stack, &files)?.ok_or_else(|| {
             refuse("has no revision", "add 'x-skep: {revision: 1}' to its Compose file")
         })?;

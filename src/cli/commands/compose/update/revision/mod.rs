@@ -4,6 +4,7 @@
 //! steps    performs each action
 //! changes  turns a plan, or the marked services, into the updater's changes
 //! folder   reads and verifies the folder, and loads its images
+//! refusal  records a refused folder for the cluster check
 //! claim    owns the attempt in the project's record
 //! action   chooses the next action
 //! ```
@@ -19,6 +20,7 @@ mod action;
 mod changes;
 mod claim;
 mod folder;
+mod refusal;
 mod steps;
 
 use std::time::{Duration, Instant};
@@ -122,7 +124,10 @@ impl<'a> Run<'a> {
     fn finish(mut self, ctx: &mut Context) -> Result<(), CliError> {
         loop {
             match self.step(ctx) {
-                Ok(Some((verdict, revisions))) => return self.conclude(verdict, &revisions, ctx),
+                Ok(Some((verdict, revisions))) => {
+                    self.record_conflict(verdict, &revisions, ctx);
+                    return self.conclude(verdict, &revisions, ctx);
+                }
                 Ok(None) if !monitor::is_interrupted() || self.waiting.is_none() => {}
                 Ok(None) => return Err(CliError::Status(INTERRUPTED)),
                 Err(error) => return Err(error),
@@ -196,6 +201,24 @@ impl<'a> Run<'a> {
         }
         std::thread::sleep(POLL_INTERVAL);
         Ok(None)
+    }
+
+    /// Lets the cluster check report a change whose number was not raised. `--retry` with the
+    /// current files ends the report of any refusal.
+    fn record_conflict(&self, verdict: Verdict, revisions: &Revisions, ctx: &Context) {
+        let Steps { args, project, folder, .. } = self.steps;
+        let Some((folder, current)) = folder.zip(revisions.current) else { return };
+        // A copy that only adds the archives, or that is incomplete, is no change.
+        let is_changed = || folder.revision.checksum != current.checksum && folder.verify().is_ok();
+        if verdict == Verdict::Conflict && revisions.refused.is_none() && is_changed() {
+            refusal::edit(&ctx.client, project, &|revisions| {
+                if revisions.current == Some(current) {
+                    revisions.add_refused(current.number);
+                }
+            });
+        } else if verdict == Verdict::Current && args.retry {
+            refusal::edit(&ctx.client, project, &|revisions| revisions.refused = None);
+        }
     }
 
     /// Says what the project runs, and sets the exit status.

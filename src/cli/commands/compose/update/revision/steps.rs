@@ -9,7 +9,7 @@ use super::action::Action;
 use super::changes::{self, step_of};
 use super::claim::Claim;
 use super::folder::{Folder, drop_outdated_tags, has_tag_of, restore_tags};
-use super::is_marked;
+use super::{is_marked, refusal};
 use crate::args::compose::Update;
 use crate::commands::compose::update::change::{Change, Scope, edit_labels};
 use crate::commands::compose::update::monitor::{self, Monitor};
@@ -64,7 +64,9 @@ impl Steps<'_> {
             _ => AttemptPhase::Applying,
         };
         if let Some(folder) = folder.filter(|_| action != Action::Complete) {
-            folder.verify()?;
+            folder.verify().inspect_err(|_| {
+                refusal::record(&ctx.client, self.project, folder.revision.number);
+            })?;
             project_files::check_not_restoring(self.project, &self.claim.record.state()?, "")?;
         }
         if action == Action::Apply {
@@ -96,12 +98,11 @@ impl Steps<'_> {
         }
     }
 
-    /// Ends an attempt that has changed no service. `refused` is the revision, unless its folder is
-    /// damaged.
+    /// Ends an attempt that has changed no service.
     fn withdraw(
         &self,
         error: CliError,
-        refused: Option<Revision>,
+        refused: Revision,
         seen: &Revisions,
         before: &Snapshot,
         ctx: &Context,
@@ -109,7 +110,7 @@ impl Steps<'_> {
         restore_tags(&ctx.client, &before.services);
         report(self.claim.edit(&|revisions| {
             revisions.attempt.clone_from(&seen.attempt);
-            if let Some(refused) = refused.filter(|_| !monitor::is_interrupted()) {
+            if !monitor::is_interrupted() {
                 revisions.add_refused(refused.number);
             }
         }));
@@ -126,7 +127,7 @@ impl Steps<'_> {
         let options = DeployOptions { files: Some(folder.files.clone()), ..self.options() };
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, None, seen, before, ctx))?;
+            .map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
         let stack = folder.stack_for(&tags, &before.services, &ctx.client);
         let mut has_written = false;
         let deployed = stack.and_then(|stack| {
@@ -137,7 +138,7 @@ impl Steps<'_> {
         });
         match deployed {
             Err(error) if !has_written => {
-                return Err(self.withdraw(error, Some(folder.revision), seen, before, ctx));
+                return Err(self.withdraw(error, folder.revision, seen, before, ctx));
             }
             result => result?,
         }
@@ -173,15 +174,15 @@ impl Steps<'_> {
         ctx.print_line(&format!("Applying revision {}", folder.revision.number))?;
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, None, seen, before, ctx))?;
+            .map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
         let prepared = self.plan(folder, &tags, before, ctx).and_then(|(plan, changes)| {
             let mut updater =
                 Updater::new(self.args, self.project, before, changes, ctx.for_progress())?;
             updater.is_resumed = seen.unfinished().is_some_and(|it| folder.revision.is_copy_of(it));
             Ok((plan, updater.prepare()?, updater))
         });
-        let (mut plan, mut monitor, mut updater) = prepared
-            .map_err(|error| self.withdraw(error, Some(folder.revision), seen, before, ctx))?;
+        let (mut plan, mut monitor, mut updater) =
+            prepared.map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
         let fence = || self.claim.check().map(drop);
         updater.fence = &fence;
         let result = self.create_objects(&mut plan, &mut updater.changes, ctx);

@@ -1,0 +1,97 @@
+//! Records a folder that the command refuses before it claims an attempt. Nobody may read the output
+//! of a timer, so the cluster check has to report the refusal.
+
+use std::path::{Path, PathBuf};
+
+use skep_base::collections::BTreeMap;
+use skep_model::revision::{LEVEL, Revisions};
+
+use crate::client::Client;
+use crate::client::data::feature_level;
+use crate::client::project::ProjectClient;
+use crate::error::{CliError, report};
+
+/// Records a folder that does not load, if `files` still show its project and a newer number. `name`
+/// is the value of `-p`.
+pub(super) fn record_invalid(
+    client: &Client,
+    directory: &Path,
+    name: Option<&str>,
+    files: &BTreeMap<PathBuf, Vec<u8>>,
+) {
+    let own = files.iter().filter(|(path, _)| path.starts_with(directory));
+    let texts = Vec::from_iter(own.map(|(_, bytes)| String::from_utf8_lossy(bytes)));
+    let found = texts.iter().find_map(|text| Some((text, scan_number(text)?)));
+    let Some((text, number)) = found else { return };
+    let from_variable = texts.iter().find_map(|text| scan_name(text, "COMPOSE_PROJECT_NAME="));
+    let Some(project) = name.or(from_variable).or_else(|| scan_name(text, "name:")) else { return };
+    if feature_level(client).is_ok_and(|level| level >= LEVEL) {
+        record(client, project, number);
+    }
+}
+
+/// Records an invalid or damaged folder. One of the current or an older revision does not matter.
+pub(super) fn record(client: &Client, project: &str, number: u64) {
+    edit(client, project, &|revisions| {
+        if revisions.current.is_none_or(|current| current.number < number) {
+            revisions.add_refused(number);
+        }
+    });
+}
+
+/// Changes the record, unless an attempt or a concurrent write is under way. The next run then does
+/// it. A failure is only reported, because the caller has an error of its own.
+pub(super) fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) {
+    let record = ProjectClient::new(client, project, &[]);
+    let swap = |old: Revisions| -> Result<(), CliError> {
+        let mut new = old.clone();
+        change(&mut new);
+        if old.attempt.is_none() && new != old {
+            record.swap_revisions(old, new)?;
+        }
+        Ok(())
+    };
+    report(record.revisions().and_then(swap));
+}
+
+fn lines(text: &str) -> impl Iterator<Item = &str> {
+    let without_comment = |line| str::split(line, '#').next().unwrap_or_default();
+    text.trim_start_matches('\u{feff}').lines().map(without_comment)
+}
+
+/// The project name on the first line with this prefix.
+fn scan_name<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
+    let value = lines(text).find_map(|line| line.strip_prefix(prefix))?;
+    let name = value.trim().trim_matches(['"', '\'']);
+    let is_valid = |it: char| matches!(it, 'a'..='z' | '0'..='9' | '-' | '_');
+    (!name.is_empty() && name.chars().all(is_valid)).then_some(name)
+}
+
+/// The top-level `x-skep.revision` of a text that need not be valid YAML.
+fn scan_number(text: &str) -> Option<u64> {
+    let mut rest = lines(text).skip_while(|line| !line.starts_with("x-skep:"));
+    let first = rest.next()?;
+    let indented = rest.take_while(|line| line.is_empty() || line.starts_with([' ', '\t']));
+    let (_, value) =
+        [first].into_iter().chain(indented).find_map(|line| line.split_once("revision:"))?;
+    value.split([',', '}']).next()?.trim().trim_matches(['"', '\'']).parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_file_still_shows_its_name_and_number() {
+        for (text, name, number) in [
+            ("name: shop\nx-skep: {revision: 8}\nservices: [", Some("shop"), Some(8)),
+            ("\u{feff}name: 'shop' # x\r\nx-skep:\r\n\r\n\trevision: \"8\"", Some("shop"), Some(8)),
+            ("x-skep:\n  # revision: 7\n  revision: 8 # new\n  name: shop", None, Some(8)),
+            ("name: ${SITE}\nx-skep: {revision: 8.1}", None, None),
+            ("name:\nx-skep:\nservices:\n  web:\n    labels: {revision: 8}", None, None),
+            ("services:\n  x-skep: {revision: 8}", None, None),
+        ] {
+            assert_eq!((scan_name(text, "name:"), scan_number(text)), (name, number), "{text}");
+        }
+    }
+}
