@@ -212,6 +212,13 @@ pub(crate) fn inspect(node: &Client, image: &str) -> Option<ImageInspect> {
     node.get_within(&format!("/images/{}/json", encode(image)), NODE_TIMEOUT_SECS).ok()
 }
 
+/// Asks the image's registry for it. The inner error is the registry's.
+pub(crate) fn look_up(image: &str, ctx: &mut Context) -> Result<Result<(), CliError>, CliError> {
+    let login = registry_auth::header_or_warn(ctx, image)?;
+    let client = ctx.client.with_registry_auth(login.as_deref());
+    Ok(client.get_text(&format!("/distribution/{}/json", encode(image))).map(drop))
+}
+
 /// Whether a node has built or loaded an image under this image's tag. A pulled image that a restore
 /// has loaded has no tag, and still follows its registry.
 pub(crate) fn has_loaded_tag<'a>(mut nodes: impl Iterator<Item = &'a Client>, image: &str) -> bool {

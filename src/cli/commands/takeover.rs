@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use serde::de::IgnoredAny;
 use skep_base::escape;
 use skep_model::data_name::DataName;
 use skep_model::engine::restore::{LostNode, Promotion, RestoreStatus, TakeoverPlan};
 use skep_model::engine::service::Service;
 use skep_model::engine::swarm::{InitRequest, Swarm};
+use skep_model::image::reference::strip_digest;
 use skep_model::problem::Problem;
 
 use super::{backup, binds, node, standby};
@@ -16,8 +16,9 @@ use crate::args::backup::Takeover;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, Payload, encode};
 use crate::context::Context;
-use crate::deploy::spec::stack_of;
+use crate::deploy::spec::{image_of, stack_of};
 use crate::error::{CliError, plain};
+use crate::images::{inspect, is_loaded, look_up};
 use crate::output::age;
 use crate::output::architecture::{self, Machine};
 use crate::poll::Poller;
@@ -66,7 +67,7 @@ pub(crate) fn run(args: &Takeover, ctx: &mut Context) -> Result<(), CliError> {
         );
         Problem::new(cause).run("see", "skep help dead-node")
     }));
-    tag_images(&ctx.client)?;
+    tag_images(ctx)?;
     print_next_steps(&plan, shown.needs_restore, ctx)?;
     if failures.is_empty() {
         return Ok(());
@@ -194,14 +195,22 @@ fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Probl
 }
 
 /// Gives this node's copies of loaded images their tags, which only the lost node had.
-fn tag_images(client: &Client) -> Result<(), CliError> {
-    for service in client.get::<Vec<Service>>("/services")? {
-        let image = service.spec.task_template.container_spec.unwrap_or_default().image;
-        let Some((tag, _)) = image.split_once('@') else { continue };
-        let exists =
-            |name| client.get::<IgnoredAny>(&format!("/images/{}/json", encode(name))).is_ok();
-        if !exists(tag) && exists(&image) {
-            client.post_empty(&format!("/images/{}/tag?repo={}", encode(&image), encode(tag)))?;
+fn tag_images(ctx: &mut Context) -> Result<(), CliError> {
+    for Service { spec, .. } in ctx.client.get::<Vec<Service>>("/services")? {
+        let image = image_of(&spec);
+        let tag = strip_digest(image);
+        if tag == image || inspect(&ctx.client, tag).is_some() {
+            continue;
+        }
+        let Some(copy) = inspect(&ctx.client, image) else { continue };
+        // A restore may have loaded a pulled image. With the tag, updates would skip it.
+        let may_be_restored = is_loaded(&copy) && !spec.update_labels().is_disabled;
+        if !may_be_restored || look_up(image, ctx)?.is_err() {
+            ctx.client.post_empty(&format!(
+                "/images/{}/tag?repo={}",
+                encode(image),
+                encode(tag)
+            ))?;
         }
     }
     Ok(())

@@ -214,9 +214,10 @@ pub fn strip_digest(image: &str) -> &str {
     }
 }
 
-/// Whether the last part of an image's name carries a tag.
+/// Whether an image's name has a tag. Neither a registry's port nor a digest is one.
 #[must_use]
-pub fn has_tag(name: &str) -> bool {
+pub fn has_tag(image: &str) -> bool {
+    let name = image.split_once('@').map_or(image, |(name, _)| name);
     name.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
@@ -312,6 +313,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn neither_a_port_nor_a_digest_is_a_tag() {
+        let names = ["a", "a:1", "host:5000/a", "a@sha256:00", "host:5000/a:1@sha256:00"];
+        assert_eq!(names.map(has_tag), [false, true, false, false, true]);
+    }
 
     fn canonical(text: &str) -> String {
         Reference::parse(text).unwrap_or_else(|e| panic!("{text}: {e}")).canonical()

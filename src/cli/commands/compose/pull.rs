@@ -34,7 +34,7 @@ pub(super) fn run(args: &Pull, mut files: LoadOptions, ctx: &mut Context) -> Res
         let policy = service.str_at("pull_policy").and_then(ResolveImage::from_policy);
         // Compose pulls `latest` even if it is present.
         let may_skip = flag.or(policy) == Some(ResolveImage::Changed)
-            && has_tag(image)
+            && (has_tag(image) || image.contains('@'))
             && !image.ends_with(":latest");
         let is_present = || ctx.client.get_text(&format!("/images/{}/json", encode(image))).is_ok();
         let is_ignored = args.ignore_buildable && service.get("build").is_some();

@@ -180,6 +180,34 @@ fn a_pulled_image_still_follows_its_tag_after_it_was_restored() {
 }
 
 #[test]
+fn a_restored_image_still_follows_its_tag_after_a_takeover() {
+    let mut site = Site::new(2);
+    site.promote_second();
+    let _registries = [PI1, PI2].map(|node| Registry::start(&site.cluster.nodes[node]));
+    [PI1, PI2].into_iter().for_each(|node| push(&site, node, 1));
+    write_file(&site, &format!("image: '{PULLED}'"));
+    site.run("compose up -d");
+    site.run("compose standby add");
+    site.run("compose backup --with-images ../backup");
+    site.run("compose down");
+    site.run("image prune --all --force");
+    let other_has_it = site.run("compose restore ../backup").err;
+    assert!(!other_has_it.contains("Loading image"), "{other_has_it}");
+    site.run("compose standby rm --force");
+    site.run("image prune --all --force");
+    site.cluster.nodes[PI2].ok(&["image", "prune", "--all", "--force"]);
+    assert_has(&site.run("compose restore --force ../backup").err, &["Loading image"]);
+    site.run("compose up -d");
+    site.run("compose standby add");
+
+    site.lose(PI2);
+    site.run("takeover --force");
+    push(&site, PI1, 2);
+    site.run("compose update --monitor 1");
+    assert_version(&site, 2);
+}
+
+#[test]
 fn with_images_keeps_the_digest_of_a_multi_platform_index() {
     let site = Site::new(1);
     let registry = Registry::start(site.node());

@@ -14,9 +14,8 @@ use skep_model::image::reference::Reference;
 use crate::client::nodes::{self, NodeClient};
 use crate::client::{Client, Payload, encode};
 use crate::context::Context;
-use crate::credentials::registry_auth;
 use crate::error::{CliError, plain};
-use crate::images::{has_loaded_tag, inspect, pull_pinned, stored_variants};
+use crate::images::{has_loaded_tag, inspect, is_loaded, look_up, pull_pinned, stored_variants};
 
 /// Writes the archive of the named image to the backup.
 type WriteArchive<'a> = &'a mut dyn FnMut(&str, &mut dyn Read) -> Result<(), CliError>;
@@ -33,20 +32,13 @@ impl Holder<'_> {
     }
 
     fn is_loaded(&self) -> bool {
-        self.image.repo_digests.is_empty() || self.image.metadata.is_copy_of_loaded
+        is_loaded(&self.image)
     }
 }
 
 pub(super) fn holders<'a>(nodes: &'a [NodeClient], image: &str) -> Vec<Holder<'a>> {
     let holder = |node: &'a NodeClient| Some(Holder { node, image: inspect(&node.client, image)? });
     nodes.iter().filter_map(holder).collect()
-}
-
-/// Asks the image's registry for it. The inner error is the registry's.
-pub(super) fn look_up(image: &str, ctx: &mut Context) -> Result<Result<(), CliError>, CliError> {
-    let login = registry_auth::header_or_warn(ctx, image)?;
-    let client = ctx.client.with_registry_auth(login.as_deref());
-    Ok(client.get_text(&format!("/distribution/{}/json", encode(image))).map(drop))
 }
 
 /// The images that a backup will contain.

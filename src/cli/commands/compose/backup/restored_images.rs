@@ -14,7 +14,7 @@ use skep_model::image::reference::{Reference, has_tag, strip_digest};
 use skep_model::problem::{Problem, argument};
 
 use super::folder::BackupFolder;
-use super::images::{Holder, holders, look_up};
+use super::images::{Holder, holders};
 use super::targets::Targets;
 use crate::args::image::Load;
 use crate::client::nodes::{self, NodeClient};
@@ -24,7 +24,7 @@ use crate::context::{Context, Destination};
 use crate::deploy::plan::variants::hosts;
 use crate::deploy::spec::image_of;
 use crate::error::{CliError, plain};
-use crate::images::stored_variants;
+use crate::images::{look_up, stored_variants};
 
 pub(super) struct RestoredImages<'a> {
     targets: &'a Targets<'a>,
@@ -70,7 +70,7 @@ impl<'a> RestoredImages<'a> {
         for name in BTreeSet::from_iter(manifest.images.iter().map(|archive| &archive.name)) {
             // An image has one archive for each platform.
             let archives = Vec::from_iter(manifest.images.iter().filter(|it| it.name == *name));
-            let wants_tag = name.contains('@') && has_tag(strip_digest(name));
+            let wants_tag = name.contains('@') && has_tag(name);
             let mut found = holders(&self.nodes, name);
             found.retain(|holder| !wants_tag || holder.node.id == self.targets.local.id);
             // A load would turn a pulled image, which other projects may use, into a loaded one.

@@ -54,7 +54,7 @@ pub(super) fn exemption(
     } else if OPT_OUTS.iter().any(opts_out) {
         Some("its label excludes it from Watchtower's updates")
     } else if label::FILE_IMAGE.get(labels).is_some_and(|name| name.contains('@'))
-        || !has_tag(strip_digest(image))
+        || !has_tag(image)
     {
         Some("its image is pinned to a digest")
     } else if !takes_loaded && found.as_ref().is_some_and(is_loaded) && is_tag_loaded() {
