@@ -72,15 +72,24 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      # Each walk takes a new seed.
-      - run: sudo STEPS=40 DEFAULT_STEPS=5 tests/long.sh "$STAGE"
+      # The guides use Caddy and Traefik from conda-forge.
+      - if: matrix.stage == 'guides'
+        run: |
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/mamba" --override-channels --channel conda-forge micromamba
+          sudo ln -s "$RUNNER_TEMP/mamba/bin/micromamba" /usr/local/bin
+      # Each walk takes a new seed. A stage that the runner cannot run fails the job.
+      - run: |
+          sudo STEPS=40 DEFAULT_STEPS=5 tests/long.sh "$STAGE"
+          tail -n 1 target/long/stages.txt | grep -w passed
         env:
           STAGE: ${{ matrix.stage }}
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         if: failure()
         with:
           name: logs-${{ matrix.stage }}
-          path: target/long/**/*.log
+          path: |
+            target/long/*.txt
+            target/long/**/*.log
 
   # The Test workflow runs these tests too, but as root and with another build.
   readme-commands:
