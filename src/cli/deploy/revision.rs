@@ -103,8 +103,9 @@ pub(crate) fn check_backup(
         "no backup was written: this folder has revision {}, and project {project} runs {}",
         saved.number, current.number
     );
-    let command = format!("skep compose checkout --force -o . {}", argument(project));
-    Err(plain(Problem::new(cause).mention("make it in a folder of its own, after", command)))
+    let command = format!("skep compose checkout -o NEW_FOLDER {}", argument(project));
+    let problem = Problem::new(cause).mention("get the running files with", command);
+    Err(plain(problem.advise(", and run the backup there")))
 }
 
 /// Ends an unfinished revision without a rollback, because the user deploys other files.

@@ -68,7 +68,7 @@ fn a_backup_without_options_saves_the_project_as_it_was_deployed() {
 
 #[test]
 fn a_backup_names_external_secrets_and_a_definition_that_was_rolled_back() {
-    let site = Site::new(1);
+    let mut site = Site::new(1);
     let write = |command: &str| {
         let keys = "secrets: [token], deploy: {update_config: {failure_action: rollback}}";
         site.compose_file(&[format!("web: image: plain, command: {command}, {keys}")]);
@@ -90,8 +90,22 @@ fn a_backup_names_external_secrets_and_a_definition_that_was_rolled_back() {
     let container = site.run("compose ps -q").out;
     site.run("compose up -d");
     assert_eq!(site.run("compose ps -q").out, container);
-    assert!(!site.run("compose backup ../backup").err.contains("rolled back"));
+    let warnings = site.run("compose backup ../backup").err;
+    assert!(!warnings.contains("service web"), "{warnings}");
     assert_eq!(site.problems(), "");
+
+    // A restart ends the report of a rollback, but the files still differ.
+    write("sh -c 'exit 4'");
+    site.fails("compose up --wait");
+    site.wait_for_output(state, "rollback_completed\n");
+    site.run("compose restart");
+    let warnings = site.run("compose backup ../backup").err;
+    assert_has(&warnings, &["service web differs from the saved files in its command"]);
+
+    fs::create_dir(site.path(PI1, "~/empty")).unwrap();
+    site.folder = "empty";
+    site.follow(&site.fails("compose -p app backup ../other"), "compose checkout");
+    site.run("compose -p app backup ../other");
 }
 
 #[test]

@@ -4,18 +4,24 @@
 //! from its shell. No sentence has the value of a variable, because that may be a password.
 
 use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_compose::diagnostic::Diagnostics;
 use skep_compose::project::Project;
 use skep_compose::stack::{Defaults, Stack};
 use skep_compose::translate::translate;
 use skep_model::data_name::DataName;
+use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::project::{ProjectFile, ProjectFiles, ProjectState};
 use skep_model::engine::service::ServiceSpec;
+use skep_model::label::FILE_IMAGE;
 use skep_model::problem::Problem;
 
 use super::previous::{is_mounted, label};
+use crate::client::Client;
 use crate::deploy::deployed::Deployed;
 use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::plan::payloads::PayloadPlan;
 use crate::deploy::spec::{is_unnamed, key_of, mounts};
+use crate::error::CliError;
 
 /// Returns one sentence for each difference. `files` are those that the backup saves.
 pub(super) fn find(
@@ -24,8 +30,10 @@ pub(super) fn find(
     files: &ProjectFiles,
     last_deploy: &ProjectFiles,
     state: &ProjectState,
-) -> Vec<Problem> {
+    client: &Client,
+) -> Result<Vec<Problem>, CliError> {
     let mut differences = edited_files(last_deploy, files);
+    let has_deployed_files = differences.is_empty();
     if !last_deploy.shell_variables.is_empty() {
         differences.push(
             format!(
@@ -37,7 +45,7 @@ pub(super) fn find(
     }
     let Some((file, stack)) = load_without_shell(&project.name, options) else {
         differences.push("the saved files need variables of the shell, which no backup has".into());
-        return differences;
+        return Ok(differences);
     };
     differences.extend(external_payloads(&stack));
     for service in project.services.iter().filter(|service| service.was_rolled_back()) {
@@ -49,10 +57,17 @@ pub(super) fn find(
     let deployed = Vec::from_iter(
         project.services.iter().map(|it| &it.spec).filter(|spec| !spec.kind().is_one_off()),
     );
+    let plan = |kind, saved| PayloadPlan::new(client, kind, saved, &mut Diagnostics::default());
+    let (secrets, configs) = (plan("secret", &stack.secrets)?, plan("config", &stack.configs)?);
     for saved in stack.services.iter().map(|service| &service.spec) {
         if let Some(deployed) = deployed.iter().find(|spec| spec.name == saved.name) {
             differences.extend(changed_mounts(deployed, saved));
             differences.extend(changed_variables(deployed, saved).map(Problem::new));
+            // The managers store the files of a deploy even if it is rolled back.
+            if has_deployed_files {
+                let changed = changed_container(deployed, saved, &secrets, &configs);
+                differences.extend(changed.map(Problem::new));
+            }
         }
     }
     // The claims are all that is left of the mounts of a project that is down.
@@ -66,7 +81,7 @@ pub(super) fn find(
             Problem::new(text).about(name)
         }));
     }
-    differences
+    Ok(differences)
 }
 
 /// Only the cluster has these, and a restore on another one needs the same values.
@@ -139,6 +154,37 @@ fn changed_mounts(deployed: &ServiceSpec, saved: &ServiceSpec) -> Vec<Problem> {
         differences.push(Problem::new(text).about(&mount.source).about_all(saved_source));
     }
     differences
+}
+
+/// Compares the settings that the daemon stores as they are written.
+fn changed_container(
+    deployed: &ServiceSpec,
+    saved: &ServiceSpec,
+    secrets: &PayloadPlan,
+    configs: &PayloadPlan,
+) -> Option<String> {
+    let old = deployed.task_template.container_spec.as_ref()?;
+    let mut new = saved.task_template.container_spec.clone()?;
+    new.secrets.iter_mut().for_each(|it| secrets.resolve(&mut it.secret_name, &mut it.secret_id));
+    new.configs.iter_mut().for_each(|it| configs.resolve(&mut it.config_name, &mut it.config_id));
+    let has_secret = |id: &String| old.secrets.iter().any(|it| it.secret_id == *id);
+    let has_config = |id: &String| old.configs.iter().any(|it| it.config_id == *id);
+    let test = |it: &ContainerSpec| it.healthcheck.clone().unwrap_or_default().test;
+    let image = |it: &ServiceSpec| FILE_IMAGE.get(&it.labels).map(str::to_owned);
+    let comparisons = [
+        ("image", image(deployed).is_none_or(|it| Some(it) == image(saved))),
+        ("command", (&old.command, &old.args) == (&new.command, &new.args)),
+        ("user", old.user == new.user),
+        ("working directory", old.dir == new.dir),
+        ("health check", test(old) == test(&new)),
+        ("secrets", new.secrets.iter().all(|it| has_secret(&it.secret_id))),
+        ("configs", new.configs.iter().all(|it| has_config(&it.config_id))),
+    ];
+    let changed = comparisons.iter().filter(|(_, is_same)| !is_same).map(|(name, _)| *name);
+    let changed = Vec::from_iter(changed).join(", ");
+    (!changed.is_empty()).then(|| {
+        format!("service {} differs from the saved files in its {changed}", key_of(deployed))
+    })
 }
 
 fn variables(spec: &ServiceSpec) -> impl Iterator<Item = &String> {

@@ -46,6 +46,11 @@ pub(super) fn load_all_profiles(options: &LoadOptions) -> Option<Project> {
     load_names(&LoadOptions { profiles: vec!["*".to_owned()], ..options.clone() })
 }
 
+pub(super) fn finds_no_file(options: &LoadOptions) -> bool {
+    let options = LoadOptions { need: Need::Names, host: <_>::default(), ..options.clone() };
+    options.files.is_empty() && load_silently(&options).is_ok_and(|(_, it)| it.found_no_file)
+}
+
 /// Prints nothing, because the caller loads the project again.
 fn load_names(options: &LoadOptions) -> Option<Project> {
     if options.files.iter().any(|file| file == STANDARD_INPUT) {

@@ -13,7 +13,7 @@ use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::swarm::Swarm;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, argument};
 
 use super::content::{Content, bind_sources, saved_service, source_of, targets_of};
 use super::earlier::{self, EarlierFolder};
@@ -52,6 +52,16 @@ impl<R: Read> Read for Interruptible<'_, R> {
             self.0.read(buffer)
         }
     }
+}
+
+/// `-p` alone is enough for most commands, but a backup saves the project's folder.
+fn check_has_folder(files: &LoadOptions) -> Result<(), CliError> {
+    let Some(name) = files.name.as_deref().filter(|_| options::finds_no_file(files)) else {
+        return Ok(());
+    };
+    let checkout = format!("skep compose checkout -o . {}", argument(name));
+    let problem = Problem::new("a backup needs the project's folder, and this has no Compose file");
+    Err(plain(problem.run("change to that folder, or fill an empty one with", checkout)))
 }
 
 /// A project that may be saved, and what its backup contains.
@@ -171,6 +181,7 @@ impl Plan {
         target: &Path,
         ctx: &mut Context,
     ) -> Result<Self, CliError> {
+        check_has_folder(files)?;
         let files = &options::as_deployed(files, ctx)?;
         let (file, stack) = load_stack(files)?;
         let stored = project_files::collect(&file, files, &ctx.client);
@@ -201,7 +212,8 @@ impl Plan {
             return Err(plain(problem.prefixed("no backup was written, because of ")));
         }
         let last_deploy = project_files::fetch(name, &ctx.client)?.unwrap_or_default();
-        let differences = differences::find(&project, files, &stored, &last_deploy, &state);
+        let differences =
+            differences::find(&project, files, &stored, &last_deploy, &state, &ctx.client)?;
         unclaimed::add(args, &whole_file, &mut state, ctx)?;
         let kept = saved_read_only(target, &whole_file, &state);
         let content = Content::new(args, name, &stored, &state, target, kept, ctx)?;
