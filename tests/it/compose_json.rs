@@ -82,6 +82,8 @@ volumes: {{data: }}"
     assert_changes_once(&project, "up -d", &started);
     assert_changes(&project, "up -d --no-start", &[]);
     assert_changes(&project, "up --wait", &[]);
+    let is_healthy = |it: &Value| it["id"] == "Container pg" && it["text"] == "Healthy";
+    assert!(events(&project, 0, "up --wait").iter().any(is_healthy));
 
     project.write(&file("two"));
     let recreated = ["Container app-web-1: Recreate", "Container app-web-1: Starting"];

@@ -144,6 +144,9 @@ impl<'a> Display<'a> {
                 Some(_) => emit(ctx, service, |container| container.on_failure("Failed"))?,
                 None => emit(ctx, service, ContainerChange::on_success)?,
             }
+            if self.options.goal == Goal::Healthy && progress.satisfies(Condition::Healthy) {
+                emit(ctx, service, ContainerChange::on_healthy)?;
+            }
         }
         Ok(())
     }

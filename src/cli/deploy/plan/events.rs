@@ -41,6 +41,12 @@ impl ContainerChange {
         })
     }
 
+    /// The event with which `--wait` ends.
+    pub(crate) fn on_healthy(&self) -> Vec<Event> {
+        let runs = self.is_lasting && self.actions != [Action::Remove];
+        Vec::from_iter(runs.then(|| self.resource.state(Mark::Done, "Healthy")))
+    }
+
     pub(crate) fn on_failure(&self, cause: &str) -> Vec<Event> {
         vec![self.resource.state(Mark::Failed, cause)]
     }
