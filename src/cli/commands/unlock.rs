@@ -1,10 +1,13 @@
 //! The `unlock`, `unlock-key` and `update` commands: manager autolock and cluster settings.
 
 use argh::ArgsInfo;
+use skep_base::time::Span;
 use skep_model::cluster::MANAGERS_LEVEL;
+use skep_model::dispatcher::Dispatcher;
 use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::{Swarm, UnlockKey};
 use skep_model::floating_ip;
+use skep_model::lease::format_span;
 
 use crate::args::argv::CommandContext;
 use crate::args::help;
@@ -64,6 +67,18 @@ pub(crate) fn print_key(ctx: &mut Context) -> Result<(), CliError> {
     ))
 }
 
+/// A long period is the way to meter a worker, but it also overrides a shorter `--failover-after`.
+fn warn_of_late_failovers(period: i64, ctx: &mut Context) -> Result<(), CliError> {
+    let dispatcher = Dispatcher { heartbeat: Span::from_nanos(period.unsigned_abs()) };
+    if dispatcher.metered_ping_interval().is_none() {
+        return Ok(());
+    }
+    ctx.print_error(&format!(
+        "WARNING: the tasks of any lost node, and automatic failovers, now wait at least {}.",
+        format_span(dispatcher.replace_after())
+    ))
+}
+
 /// Changes the cluster's settings; without any it prints the help, as Docker does.
 pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let Update {
@@ -117,6 +132,9 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     let sets_floating_ip = swarm.spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
     super::node::print_warnings(&response)?;
     ctx.print_line("Swarm updated.")?;
+    if dispatcher_heartbeat.is_some() {
+        warn_of_late_failovers(swarm.spec.dispatcher.heartbeat_period, ctx)?;
+    }
     if locked && !locked_before {
         ctx.print_line("")?;
         print_key(ctx)?;

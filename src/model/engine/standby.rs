@@ -137,6 +137,12 @@ impl Standby {
         self.state == StandbyState::Current || self.lacks_only_image
     }
 
+    /// Whether it has an automatic failover that can work on this cluster's nodes.
+    #[must_use]
+    pub fn fails_over(&self) -> bool {
+        self.settings.failover_after.is_some() && self.failover_obstacle.is_empty()
+    }
+
     /// Why the user has to look at it.
     #[must_use]
     pub fn warning(&self) -> Option<String> {

@@ -82,7 +82,8 @@ fn the_heartbeat_period_delays_replacement() {
         "Stop Routing After: 1.2s\n",
         "Replace Tasks After: 1.2s",
     ]);
-    manager.ok(&["update", "--dispatcher-heartbeat", "10m"]);
+    let update = manager.skep(&["update", "--dispatcher-heartbeat", "10m"]);
+    assert!(update.code == 0 && update.err.contains("now wait at least 30m0s"), "{}", update.err);
     manager.ok(&["update", "--task-history-limit", "3"]);
     assert_info([
         "Period: 10 minutes",

@@ -97,6 +97,10 @@ pub(super) fn of_standby(
     } else if !is_up(&standby.holder_id) {
         match standby.state {
             StandbyState::Incomplete => start(holder).advise(", because only it has all the data"),
+            StandbyState::Current if standby.fails_over() => {
+                let words = ", or wait for the automatic failover. If that does not come, run";
+                start(holder).mention(words, promote)
+            }
             _ => start(holder).mention(", or if it is lost, continue from the copy with", promote),
         }
     } else if !is_complete && standby.problem.is_empty() {

@@ -15,7 +15,7 @@ use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 
-use crate::client::{Client, encode};
+use crate::client::{Client, encode, standbys};
 use crate::context::Context;
 use crate::deploy::cluster::Cluster;
 use crate::deploy::deployed::Deployed;
@@ -201,8 +201,29 @@ fn remove_selection(
             release_all_lost(ctx, &cluster, &deleted, selection)?;
         }
         wait_for_reports(&ctx.client, &deleted)?;
+        name_remaining_standbys(ctx, &deleted)?;
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
+}
+
+/// The user may have removed the volumes by mistake, so their standbys stay.
+fn name_remaining_standbys(
+    ctx: &mut Context,
+    deleted: &[(DataName, &String)],
+) -> Result<(), CliError> {
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    // An older daemon has no standbys.
+    for standby in standbys::fetch(&ctx.client).unwrap_or_default() {
+        let Some((name, _)) = deleted.iter().find(|(name, _)| standby.covers(name)) else {
+            continue;
+        };
+        let cause = format!("Keeping the standby of {} on {}", name.describe(), standby.node_name);
+        let command = format!("skep volume standby rm {}", name.argument());
+        ctx.print_note(&Problem::new(cause).about(name).mention("delete it with", command))?;
+    }
+    Ok(())
 }
 
 fn release_all_lost(

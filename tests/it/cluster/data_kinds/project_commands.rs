@@ -94,6 +94,16 @@ fn each_alarm_about_a_projects_standby_names_the_command_that_ends_it() {
 }
 
 #[test]
+fn down_with_volumes_names_the_standby_that_stays() {
+    let site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
+    site.run("compose up -d");
+    site.run("compose standby add");
+    site.follow(&site.run("compose down --volumes").err, "volume standby rm");
+    assert_eq!(site.copied(), "");
+}
+
+#[test]
 fn a_backup_job_says_where_its_output_is_and_follows_the_data_back() {
     let site = Site::new(2);
     site.compose_file(&[DB]);

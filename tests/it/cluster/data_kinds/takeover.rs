@@ -384,6 +384,8 @@ fn a_deploy_suggests_a_promotion_only_without_automatic_failover() {
         "{errors}"
     );
     assert!(warning("services.manual").contains("skep volume promote app_logs"), "{errors}");
+    let check = site.try_run("check --cluster").out;
+    assert_eq!(check.matches("wait for the automatic failover").count(), 1, "{check}");
 }
 
 #[test]
