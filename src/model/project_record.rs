@@ -163,8 +163,7 @@ impl ProjectRecord {
         self.folders.push(folder);
     }
 
-    /// Treats a folder as if it had the files of the last deploy. It may then deploy any files, and is
-    /// outdated once another folder has deployed.
+    /// Treats a folder as if it had the files of the last deploy. It may then deploy any files.
     pub fn mark_folder_current(&mut self, node: Option<NodeId>, path: &str) {
         let Some(checksum) = self.folders.last().map(|last| last.checksum) else { return };
         if let Some(known) = self.folders.iter_mut().find(|it| it.node == node && it.path == path) {

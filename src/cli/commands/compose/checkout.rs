@@ -70,7 +70,7 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         // The folder is current again, so a deploy from it replaces no newer files.
         ctx.client.post(&route, &project)?;
     } else {
-        // A later deploy from elsewhere then makes this folder outdated. A read-only socket refuses this.
+        // A later deploy from elsewhere then makes this folder outdated.
         let change =
             ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
         report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));

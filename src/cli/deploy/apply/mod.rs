@@ -46,7 +46,7 @@ pub(super) fn apply(
     if let Some(current) = options.revision {
         revision::record_deploy(&ctx.client, &plan.stack, current)?;
     }
-    // The record has nothing to gain or to report, so the deploy does not ask the manager about it.
+    // An unchanged project without a standby needs no update of its record.
     plan.standby_names
         .take_if(|names| names.is_empty() && options.lacks_standby && plan.unchanged.is_some());
     standbys::record_pending(&plan, ctx)?;
