@@ -98,14 +98,16 @@ copy_serves_backup() {
 
 # The user starts a copy from the backup beside the original, on other ports.
 step_rehearsal() {
-  local before after tags moved_tags
+  local before after tags moved_tags n
   before=$(describe_original) tags=$(list_tags)
   chore "mkdir ../trial; cd ../trial; skep compose restore --force $backup"
   chore "cd ../trial; sed -i 's/\[808/[809/' compose.yaml; skep compose up -d"
   WAIT_SECONDS=90 poll copy_serves_backup || die "the copy does not serve the backup: $output"
   [ -z "$(fetch 8091 faults)" ] || die "the copy has damaged data"
   assert_backup_rows "$(fetch 8091 cgi-bin/rows)"
-  chore 'cd ../trial; skep compose down --volumes; cd ..; rm -r trial; sync -f .'
+  chore 'cd ../trial; skep compose down --volumes'
+  # The copy's binds are on the node of the original's data.
+  for n in "${managers[@]}"; do at_home "$n" 'rm -rf trial; sync -f .'; done
   after=$(describe_original)
   [ "$after" = "$before" ] || die "the rehearsal has changed the original: $(diff <(echo "$before") <(echo "$after"))"
   # A node that has no such tag gets one when it pulls an image for the copy.
