@@ -2,7 +2,8 @@
 //!
 //! While no node has the image for a platform, one node at a time pulls it. Afterwards each copy
 //! serves [`READERS_PER_COPY`] nodes at a time, so the copies multiply and no link is overloaded.
-//! A node stops waiting for a turn that makes no progress.
+//! A node stops waiting for a turn that makes no progress. A worker behind another router serves
+//! only what no other node has.
 
 use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
@@ -83,6 +84,9 @@ impl Turns {
             copy.node.description.platform == *platform && copy.runs_on(node)
         };
         let mut copies: Vec<_> = copies.iter().filter(|copy| copy.node.id != node.id).collect();
+        if copies.iter().any(|copy| is_exact(copy) && !is_behind_uplink(copy.node, node)) {
+            copies.retain(|copy| !is_behind_uplink(copy.node, node));
+        }
         let exact = copies.iter().filter(|copy| is_exact(copy)).count();
         let competes = |turn: &&Turn| match exact {
             0 => turn.is_first,
@@ -131,6 +135,11 @@ impl Turns {
     }
 }
 
+/// Whether `source` would have to upload through its router, on a link that may be slow or metered.
+fn is_behind_uplink(source: &Node, reader: &Node) -> bool {
+    source.description.outbound_only.is_some() && source.address != reader.address
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,6 +183,26 @@ mod tests {
             ([ImageCopy { node: &view.nodes[0].0, image: &image }], Turns::default());
         let mut admit = |node| turns.admit(at(0), &mut waiter(&view, node), &copies).map(drop);
         assert_eq!([admit(2), admit(3), admit(4)], [Ok(()), Err("n2".to_owned()), Ok(())]);
+    }
+
+    #[test]
+    fn a_worker_behind_a_router_serves_only_its_neighbours_or_the_last_copy() {
+        let (mut view, image) = (view(&["amd64"; 4]), image(1));
+        for (node, _) in &mut view.nodes[2..] {
+            let node = std::sync::Arc::make_mut(node);
+            node.description.outbound_only = "192.168.1.2:2377".parse().ok();
+            node.address = "203.0.113.9".to_owned();
+        }
+        let sources = |reader: usize, holders: &[usize]| {
+            let copy =
+                |holder: &usize| ImageCopy { node: &view.nodes[holder - 1].0, image: &image };
+            let copies = Vec::from_iter(holders.iter().map(copy));
+            let admission = Turns::default().admit(at(0), &mut waiter(&view, reader), &copies);
+            admission.unwrap().sources
+        };
+        assert_eq!(sources(1, &[2, 3]), [NodeId::new(2)]);
+        assert_eq!(sources(1, &[3]), [NodeId::new(3)]);
+        assert!(sources(4, &[2, 3]).contains(&NodeId::new(3)));
     }
 
     #[test]
