@@ -66,7 +66,7 @@ check_data() {
   [ -z "$faults" ] || die "$faults"
   fetch 8081 cgi-bin/rows >"$swarm_dir/stored" || die "cannot read the rows"
   awk 'FILENAME == ARGV[1] { stored[$1]; next } !($1 in stored)' "$swarm_dir/stored" "$acknowledged.checked" >"$lost"
-  unexpected=$(awk -v from="$loss_from" -v until="$loss_until" '$2 < from || $2 > until { print $1 "@" $2 }' "$lost" | xargs)
+  unexpected=$(awk -v from="$loss_from" -v until="$loss_until" '$2 < from || $3 > until { print $1 "@" $2 }' "$lost" | xargs)
   [ -z "$unexpected" ] || die "acknowledged rows are gone (allowed: $loss_from to $loss_until): $unexpected"
   allow_loss 0 0
   [ -s "$lost" ] || return 0

@@ -128,13 +128,14 @@ print_diagnostics() {
 # usage: fetch PORT PATH
 fetch() { fetch_from "$home" "$@"; }
 
-# Each line of $acknowledged has a row and the time of its acknowledgement.
+# Each line of $acknowledged has a row, and the times at which its request ended and began. The row was
+# stored between the two: a request to a node that dies may end long after its response.
 run_writer() {
-  local row address
+  local row address start
   for ((row = 1; ; row++)); do
-    address=${entry_addresses[row % ${#entry_addresses[@]}]}
+    address=${entry_addresses[row % ${#entry_addresses[@]}]} start=$EPOCHSECONDS
     if [ "$(on_switch curl -sf --max-time 2 "$address:8081/cgi-bin/add?$row")" = stored ]; then
-      echo "$row $EPOCHSECONDS" >>"$acknowledged"
+      echo "$row $EPOCHSECONDS $start" >>"$acknowledged"
     fi
     sleep 0.2
   done
