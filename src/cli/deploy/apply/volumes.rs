@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList, VolumeList};
 use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::node::NodeState;
@@ -135,6 +136,8 @@ fn remove_selection(
     selection: &Selection,
 ) -> Result<(), CliError> {
     let mut cluster = Cluster::fetch(&ctx.client, project)?;
+    // An older daemon has no standbys.
+    let standbys = standbys::fetch(&ctx.client).unwrap_or_default();
     if selection.is_dry_run {
         cluster.services.retain(|service| !selection.services.contains(&service.spec.name));
     }
@@ -201,27 +204,26 @@ fn remove_selection(
             release_all_lost(ctx, &cluster, &deleted, selection)?;
         }
         wait_for_reports(&ctx.client, &deleted)?;
-        name_remaining_standbys(ctx, &deleted)?;
+        name_remaining_standbys(ctx, &standbys, &deleted)?;
     }
     if errors.is_empty() { Ok(()) } else { Err(plain(Problem::join(errors, "\n"))) }
 }
 
-/// The user may have removed the volumes by mistake, so their standbys stay.
+/// The user may have removed the volumes by mistake, so their standbys stay. One that has other data
+/// too no longer lists them, but keeps them in its restore points.
 fn name_remaining_standbys(
     ctx: &mut Context,
+    earlier: &[Standby],
     deleted: &[(DataName, &String)],
 ) -> Result<(), CliError> {
-    if deleted.is_empty() {
-        return Ok(());
-    }
-    // An older daemon has no standbys.
-    for standby in standbys::fetch(&ctx.client).unwrap_or_default() {
-        let Some((name, _)) = deleted.iter().find(|(name, _)| standby.covers(name)) else {
-            continue;
-        };
+    for standby in earlier {
+        let is_deleted = |name: &&DataName| deleted.iter().any(|it| it.0 == **name);
+        let Some(name) = standby.data.iter().find(is_deleted) else { continue };
+        let listed = standby.data.iter().find(|it| !is_deleted(it)).unwrap_or(name);
         let cause = format!("Keeping the standby of {} on {}", name.describe(), standby.node_name);
-        let command = format!("skep volume standby rm {}", name.argument());
-        ctx.print_note(&Problem::new(cause).about(name).mention("delete it with", command))?;
+        let command = format!("skep volume standby rm {}", listed.argument());
+        let problem = Problem::new(cause).about(name).about(listed);
+        ctx.print_note(&problem.mention("delete it with", command))?;
     }
     Ok(())
 }

@@ -96,11 +96,13 @@ fn each_alarm_about_a_projects_standby_names_the_command_that_ends_it() {
 #[test]
 fn down_with_volumes_names_the_standby_that_stays() {
     let site = Site::new(2);
-    site.compose_file(&["db: image: plain, volumes: ['data:/data']"]);
-    site.run("compose up -d");
-    site.run("compose standby add");
-    site.follow(&site.run("compose down --volumes").err, "volume standby rm");
-    assert_eq!(site.copied(), "");
+    for mounts in ["'data:/data'", "'data:/data', './data:/other'"] {
+        site.compose_file(&[format!("db: image: plain, volumes: [{mounts}]")]);
+        site.run("compose up -d");
+        site.run("compose standby add");
+        site.follow(&site.run("compose down --volumes").err, "volume standby rm");
+        site.wait_for_output("volume standby ls --format {{.Node}}", "");
+    }
 }
 
 #[test]
