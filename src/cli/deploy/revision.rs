@@ -5,6 +5,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use skep_base::collections::BTreeMap;
+use skep_compose::node::Value;
+use skep_compose::project::Project;
 use skep_compose::stack::Stack;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::service::Service;
@@ -128,6 +130,23 @@ pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
 pub(crate) fn forget_refusal(client: &Client, project: &str) -> Result<(), CliError> {
     // An older manager lacks the route.
     ignore_not_found(edit(client, project, &|revisions| revisions.refused = None))
+}
+
+/// Lets `up` start a restored revision that is older than the project's. A newer one is then applied
+/// as an update, with its rollback.
+pub(crate) fn record_restore(client: &Client, file: &Project) -> Result<(), CliError> {
+    let number = match file.root.get("x-skep").and_then(|it| it.get("revision")).map(|it| &it.value)
+    {
+        Some(Value::Int(number)) => u64::try_from(*number).ok(),
+        Some(Value::String(text)) => text.parse().ok(),
+        _ => None,
+    };
+    let Some((project, number)) = file.root.str_at("name").zip(number) else { return Ok(()) };
+    edit(client, project, &|revisions| {
+        if let Some(current) = revisions.current.as_mut().filter(|it| it.number > number) {
+            current.number = number;
+        }
+    })
 }
 
 /// Records that `up` deploys this revision.

@@ -15,8 +15,8 @@ use crate::project::is_enabled;
 const NAMES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 
-/// The names of the file that is merged into one of [`NAMES`].
-const OVERRIDE_NAMES: [&str; 4] = [
+/// The names of the file that is merged into the default Compose file.
+pub const OVERRIDE_NAMES: [&str; 4] = [
     "compose.override.yml",
     "compose.override.yaml",
     "docker-compose.override.yml",

@@ -45,7 +45,7 @@ use std::path::{Path, PathBuf};
 
 use assemble::{Assembler, ParsedFile};
 use discover::Inputs;
-pub use discover::STANDARD_INPUT;
+pub use discover::{OVERRIDE_NAMES, STANDARD_INPUT};
 use environment::Environment;
 use reader::Reader;
 pub use reduce::Need;

@@ -32,8 +32,9 @@ impl<'a> Project<'a> {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
             (.., Some(current)) if revisions.refused == Some(current.number) => {
-                remedy = "raise its x-skep.revision or undo the change, and run";
-                (format!("a folder of revision {} has other files", current.number), " --retry")
+                remedy = "send a newer revision, or undo the change in each copy and run";
+                let number = current.number;
+                (format!("a manager's folder of revision {number} has other files"), " --retry")
             }
             _ if let Some(number) = revisions.refused => {
                 (format!("revision {number} was refused before any change"), " --retry")

@@ -192,6 +192,40 @@ fn a_backup_refuses_the_folder_of_an_older_or_failed_revision() {
 }
 
 #[test]
+fn a_nightly_backup_restores_its_revision_on_a_site_that_has_a_newer_one() {
+    let node = Node::swarm();
+    let run_in = |folder: &Path, line: &str| {
+        let mut command = node.command(SKEP);
+        command.current_dir(folder).args(line.split(' ')).stdin(Stdio::null());
+        let output = CommandOutput::from_output(command.output().unwrap());
+        assert_eq!(output.code, 0, "{line}: {output:?}");
+        output.err
+    };
+    let nightly = node.dir.join("nightly");
+    fs::create_dir(&nightly).unwrap();
+    let services = "\n  web: {<<: *app, environment: ['WORD=${WORD:-default}']}";
+    let [first, second, third] = [1, 2, 3].map(|number| Folder::new(&node, number, services));
+    let first = first.with_image(&node, 1);
+    fs::write(first.0.join(".env"), "WORD=removed").unwrap();
+    for folder in [&first, &second] {
+        folder.apply(&node, &[QUICK], 0, "runs revision");
+        run_in(&nightly, "compose checkout --force -o . shop");
+    }
+    assert!(!run_in(&nightly, "compose backup ../backup").contains("WARNING: service"));
+    third.apply(&node, &[QUICK], 0, "runs revision 3");
+
+    run_in(&first.0, "compose down");
+    let warnings = run_in(&first.0, "compose restore --force ../backup");
+    assert!(warnings.contains(".env is not in the backup"), "{warnings}");
+    fs::remove_file(first.0.join(".env")).unwrap();
+    third.apply(&node, &[QUICK], 1, "project shop is down");
+    run_in(&first.0, "compose up --wait");
+    assert_eq!([revision(&node), exec(&node, "web", "echo $WORD")], ["2", "default"]);
+    second.apply(&node, &[QUICK], 0, "Nothing to do");
+    third.apply(&node, &[QUICK], 0, "runs revision 3");
+}
+
+#[test]
 fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     let node = Node::swarm();
     let check = || node.skep(&["check", "--cluster", "--strict"]).out;
@@ -256,7 +290,8 @@ fn a_damaged_folder_changes_nothing() {
         ("x-skep: {revision: 2}", "", "has no revision", "1"),
         ("revision: 2", "revision: 2.1", "a whole number", "1"),
         ("revision: 2", "revision: 1", "with other files", "1 (1 refused)"),
-        ("revision: 2}", "revision: 1}\n[", "compose.yaml", "1"),
+        ("revision: 2}", "revision: 1}\n[", "compose.yaml", "1 (1 refused)"),
+        ("revision: 2}", "revision: 0}", "a whole number", "1"),
         ("name: shop", "", "has no project name", "1"),
         ("services:", "services: [", "compose.yaml", refused),
         ("file: config", "file: absent", "absent", refused),
@@ -287,7 +322,7 @@ fn a_change_without_a_new_number_fails_the_check() {
 
     fs::write(first.0.join("config"), "edited").unwrap();
     first.apply(&node, &[QUICK], 1, "with other files");
-    assert!(check().contains("a folder of revision 1 has other files"), "{}", check());
+    assert!(check().contains("folder of revision 1 has other files"), "{}", check());
     Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "runs revision 2");
     assert!(!check().contains("other files"), "{}", check());
 }

@@ -10,6 +10,7 @@ use skep_compose::translate::clean;
 use skep_model::engine::project::{ProjectChange, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
+use super::stale_files::{implicit_names, set_aside};
 use crate::args::compose::Checkout;
 use crate::client::project::ProjectClient;
 use crate::context::Context;
@@ -66,6 +67,12 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         write(&path, &bytes, is_executable)?;
         ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
     }
+    for path in stale_files(&project, &folder) {
+        notes.push(match args.force {
+            true => format!("Renamed {path:?} to {:?}: the project lacks it.", set_aside(&path)?),
+            false => format!("WARNING: {path:?} changes the project: add --force to set it aside."),
+        });
+    }
     if args.force && folder == Path::new(&project.directory) {
         // The folder is current again, so a deploy from it replaces no newer files.
         ctx.client.post(&route, &project)?;
@@ -84,6 +91,18 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }
     notes.iter().try_for_each(|it| ctx.print_error(&escape::single_line(it)))
+}
+
+/// The files in `folder` that a command would read, although the last deploy had none of that name.
+fn stale_files(project: &ProjectFiles, folder: &Path) -> Vec<PathBuf> {
+    let stored = |name: &str| {
+        let path = Path::new(&project.directory).join(name);
+        project.files.iter().find(|file| Path::new(&file.path) == path)
+    };
+    let variables = stored(".env").and_then(|file| base64::decode(&file.data)).unwrap_or_default();
+    let mut names = implicit_names(&project.options, &variables);
+    names.retain(|name| stored(name).is_none());
+    names.iter().map(|name| folder.join(name)).filter(|path| path.is_file()).collect()
 }
 
 /// Refuses a path that a symbolic link leads out of the folder.

@@ -21,6 +21,7 @@ mod pull;
 mod relocate;
 mod remove;
 mod run;
+mod stale_files;
 mod standby;
 mod up;
 mod update;

@@ -23,6 +23,7 @@ use skep_model::engine::project_backup::{Manifest, SavedData};
 use super::content::bind_sources;
 use super::failed;
 use super::folder::BackupFolder;
+use crate::commands::compose::stale_files::{implicit_names, set_aside};
 use crate::deploy::load::{LoadOptions, load_silently};
 use crate::error::{CliError, plain, report};
 
@@ -359,13 +360,17 @@ impl Staged {
         Ok(())
     }
 
+    /// The files of the current directory that the project will read although the backup lacks them.
+    pub(super) fn foreign_files(&self, options: &[String]) -> Vec<PathBuf> {
+        let variables = fs::read(self.root.join(".env")).unwrap_or_default();
+        let names = implicit_names(options, &variables);
+        let foreign = names.into_iter().filter(|name| !self.root.join(name).exists());
+        foreign.map(|name| self.target.join(name)).filter(|path| path.is_file()).collect()
+    }
+
     pub(super) fn merge(self) -> Result<(), CliError> {
-        let date = jiff::Timestamp::now().strftime("%Y%m%d");
         for old in &self.replaced {
-            let mut names = (1..u32::MAX)
-                .map(|it| PathBuf::from(format!("{}.replaced-{date}-{it}", old.display())));
-            let aside = names.find(|it| it.symlink_metadata().is_err()).unwrap_or_default();
-            fs::rename(old, aside).map_err(failed(old))?;
+            set_aside(old)?;
         }
         for path in &self.added {
             let new = self.target.join(path);

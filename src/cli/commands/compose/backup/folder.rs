@@ -154,7 +154,13 @@ impl BackupFolder {
         match DirBuilder::new().mode(0o700).create(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             result => result.map_err(|error| {
-                plain(format!("cannot create {}: {error}", own_name(path.display())))
+                let cause = format!("cannot create {}: {error}", own_name(path.display()));
+                plain(match error.kind() {
+                    io::ErrorKind::NotFound => {
+                        Problem::new(cause).advise("mount its disk, or create its parent folder")
+                    }
+                    _ => Problem::new(cause),
+                })
             })?,
         }
         let (folder, previous) = Self::lock(path)?;

@@ -30,6 +30,7 @@ use crate::context::Context;
 use crate::deploy::apply::bind_copy::BindCopy;
 use crate::deploy::cluster::Cluster;
 use crate::deploy::load::LoadOptions;
+use crate::deploy::revision;
 use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
 use crate::output::progress_bar::ProgressBar;
@@ -91,6 +92,10 @@ pub(in crate::commands::compose) fn run(
     check_name(&targets, &backup)?;
     let plan = plan(&targets, &mut staged, &backup, files.name.is_some())?;
     warn_of_privileges(&manifest, &backup, ctx)?;
+    for path in staged.foreign_files(&manifest.options) {
+        let cause = format!("{} is not in the backup, and changes the project", path.display());
+        ctx.warn(&Problem::new(cause).single_line().advise("delete it unless you need it"))?;
+    }
     confirm(&targets, &plan.questions, args.force, ctx)?;
     let images = RestoredImages::new(&targets)?;
     let project = ProjectClient::new(&client, name, &[]);
@@ -107,6 +112,7 @@ pub(in crate::commands::compose) fn run(
                 .suffixed("\nThe restore is incomplete. Fix the cause, and run it again."),
         )
     })?;
+    file.iter().try_for_each(|file| revision::record_restore(&client, file))?;
     project.change(&ProjectChange {
         restoring: Some(String::new()),
         restored: images.services.clone(),
@@ -149,8 +155,8 @@ fn explain_backup(manifest: &Manifest, ctx: &mut Context) -> Result<(), CliError
     warn(manifest.differences.clone(), ctx)?;
     if !manifest.differences.is_empty() {
         ctx.print_error(
-            "Before you start the project, correct its files or set its variables. Otherwise a \
-             service may start on empty data.",
+            "Resolve these warnings before you start the project. A missing variable or mount can \
+             start a service on empty data.",
         )?;
     }
     Ok(())

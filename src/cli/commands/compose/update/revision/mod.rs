@@ -211,11 +211,7 @@ impl<'a> Run<'a> {
         // A copy that only adds the archives, or that is incomplete, is no change.
         let is_changed = || folder.revision.checksum != current.checksum && folder.verify().is_ok();
         if verdict == Verdict::Conflict && revisions.refused.is_none() && is_changed() {
-            refusal::edit(&ctx.client, project, &|revisions| {
-                if revisions.current == Some(current) {
-                    revisions.add_refused(current.number);
-                }
-            });
+            refusal::record(&ctx.client, project, current.number);
         } else if verdict == Verdict::Current && args.retry {
             refusal::edit(&ctx.client, project, &|revisions| revisions.refused = None);
         }

@@ -11,8 +11,8 @@ use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, report};
 
-/// Records a folder that does not load, if `files` still show its project and a newer number. `name`
-/// is the value of `-p`.
+/// Records a folder that does not load, if `files` still show its project and number. `name` is
+/// the value of `-p`.
 pub(super) fn record_invalid(
     client: &Client,
     directory: &Path,
@@ -30,10 +30,10 @@ pub(super) fn record_invalid(
     }
 }
 
-/// Records an invalid or damaged folder. One of the current or an older revision does not matter.
+/// Records a refused folder, unless it has an older revision than the project.
 pub(super) fn record(client: &Client, project: &str, number: u64) {
     edit(client, project, &|revisions| {
-        if revisions.current.is_none_or(|current| current.number < number) {
+        if revisions.current.is_none_or(|current| current.number <= number) {
             revisions.add_refused(number);
         }
     });
