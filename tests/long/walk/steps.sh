@@ -215,7 +215,8 @@ step_daemon_restart() {
 
 job_tasks() { on "$home" service ps --format '{{.CurrentState}}' job | cut -d ' ' -f 1 | xargs; }
 job_tasks_are() { [ "$(job_tasks)" = "$1" ]; }
-has_job_ended() { [[ $(job_tasks) != *Running* ]]; }
+# A running task is listed as Lost while its node is down.
+has_job_ended() { [[ $(job_tasks) = *@(Complete|Failed|Rejected|Shutdown)* ]]; }
 
 # A node freezes while it runs a job, as a VM does in a live migration.
 step_pause_in_job() {
