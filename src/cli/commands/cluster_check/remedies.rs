@@ -95,14 +95,7 @@ pub(super) fn of_standby(
         }
         start(node).mention(", or give up its copy with", remove)
     } else if !is_up(&standby.holder_id) {
-        match standby.state {
-            StandbyState::Incomplete => start(holder).advise(", because only it has all the data"),
-            StandbyState::Current if standby.fails_over() => {
-                let words = ", or wait for the automatic failover. If that does not come, run";
-                start(holder).mention(words, promote)
-            }
-            _ => start(holder).mention(", or if it is lost, continue from the copy with", promote),
-        }
+        after_lost_holder(standby, start(holder), promote)
     } else if !is_complete && standby.problem.is_empty() {
         Problem::default()
             .mention("This ends with the first round. To cancel the standby, run", remove)
@@ -124,6 +117,18 @@ pub(super) fn of_standby(
         )
     };
     Some(Alarm { text, remedy: remedy.advise(".") })
+}
+
+/// Adds the alternative to `start`, which brings the data's node back.
+fn after_lost_holder(standby: &Standby, start: Problem, promote: String) -> Problem {
+    match standby.state {
+        StandbyState::Incomplete => start.advise(", because only it has all the data"),
+        StandbyState::Current if standby.fails_over() => {
+            let words = ", or wait for the automatic failover. If that does not come, run";
+            start.mention(words, promote)
+        }
+        _ => start.mention(", or if it is lost, continue from the copy with", promote),
+    }
 }
 
 /// The remedy for a node's warning. Empty if the node's text has the command.
