@@ -194,7 +194,7 @@ impl ProjectRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::revision::{Attempt, AttemptPhase, Revision};
+    use crate::revision::{Attempt, AttemptPhase, Refusal, Revision};
 
     #[test]
     fn the_record_has_golden_bytes() {
@@ -240,7 +240,11 @@ mod tests {
                     created: vec!["secret s".to_owned()],
                 }),
                 lacks_files: true,
-                refused: Some(10),
+                refused: Some(Refusal {
+                    number: 10,
+                    node: "m".to_owned(),
+                    directory: "/d".to_owned(),
+                }),
             },
         };
         let record = ProjectRecord { history, ..ProjectRecord::default() };

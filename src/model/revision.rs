@@ -60,6 +60,20 @@ pub struct Attempt {
     pub created: Vec<String>,
 }
 
+/// A folder that the command has refused before any change, such as for an unknown image or an
+/// invalid file. Each run tries it again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Refusal {
+    /// Newer than the failed revisions. It equals the current one if the folder has changed without
+    /// a readable new number.
+    pub number: u64,
+    /// The ID of the first node that has refused this number.
+    pub node: String,
+    /// The folder on that node.
+    pub directory: String,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Revisions {
@@ -70,10 +84,7 @@ pub struct Revisions {
     pub attempt: Option<Attempt>,
     /// The files and the standbys of the current revision are not stored yet. That needs its folder.
     pub lacks_files: bool,
-    /// The number of a folder that the command has refused before any change, such as for an unknown
-    /// image or an invalid file. Each run tries it again. It is newer than the failed ones, and equals
-    /// the current one if the folder has changed without a new number.
-    pub refused: Option<u64>,
+    pub refused: Option<Refusal>,
 }
 
 /// Replaces `old` by `new`, and fails if the record has anything else.
@@ -86,6 +97,7 @@ pub struct RevisionsSwap {
 
 crate::json_keys!(@reflect Revision { number, checksum, archives });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
+crate::json_keys!(@reflect Refusal { number, node, directory });
 crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
 
@@ -103,10 +115,19 @@ impl Revisions {
         self.failed.iter().any(|failed| revision.is_copy_of(*failed))
     }
 
-    pub fn add_refused(&mut self, number: u64) {
-        if self.failed.last().is_none_or(|failed| failed.number < number) {
-            self.refused = self.refused.max(Some(number));
+    /// Keeps the first refusal of the highest number, so that the timers of several managers do not
+    /// replace each other's. Ignores a folder that is older than the project.
+    pub fn add_refused(&mut self, refusal: Refusal) {
+        let reported = self.failed.last().map(|it| it.number).max(self.refused_number());
+        let current = self.current.map(|it| it.number);
+        if reported < Some(refusal.number) && current <= Some(refusal.number) {
+            self.refused = Some(refusal);
         }
+    }
+
+    #[must_use]
+    pub fn refused_number(&self) -> Option<u64> {
+        self.refused.as_ref().map(|it| it.number)
     }
 
     pub fn add_failed(&mut self, revision: Revision) {
@@ -114,7 +135,7 @@ impl Revisions {
             self.failed.insert(index, revision);
         }
         self.failed.drain(..self.failed.len().saturating_sub(FAILED_MAX));
-        self.refused.take_if(|number| *number <= revision.number);
+        self.refused.take_if(|it| it.number <= revision.number);
     }
 
     /// The revision of which some services may have the definitions, beside the current one's.
@@ -128,7 +149,7 @@ impl Revisions {
     #[must_use]
     pub fn summary(&self) -> String {
         let current = self.current.map(|it| it.number.to_string());
-        let (next, state) = match (self.unfinished(), self.refused, self.failed.last()) {
+        let (next, state) = match (self.unfinished(), self.refused_number(), self.failed.last()) {
             (Some(next), ..) => (next.number, "unfinished"),
             (None, Some(number), _) => (number, "refused"),
             (None, None, Some(next)) => (next.number, "failed"),
@@ -165,16 +186,21 @@ mod tests {
     #[test]
     fn a_refusal_shows_until_another_revision_has_run() {
         let revision = |number| Revision { number, ..Revision::default() };
+        let refusal = |number| Refusal { number, ..Refusal::default() };
         let mut revisions = Revisions::default();
         revisions.set_current(revision(2));
-        revisions.add_refused(3);
+        revisions.add_refused(refusal(1));
+        assert_eq!(revisions.summary(), "2");
+        revisions.add_refused(refusal(3));
+        revisions.add_refused(Refusal { node: "other".to_owned(), ..refusal(3) });
+        assert_eq!(revisions.refused, Some(refusal(3)));
         revisions.set_current(revision(2));
         assert_eq!(revisions.summary(), "2 (3 refused)");
         revisions.add_failed(revision(3));
-        revisions.add_refused(3);
+        revisions.add_refused(refusal(3));
         assert_eq!(revisions.summary(), "2 (3 failed)");
-        revisions.add_refused(44);
-        revisions.add_refused(4);
+        revisions.add_refused(refusal(44));
+        revisions.add_refused(refusal(4));
         assert_eq!(revisions.summary(), "2 (44 refused)");
         revisions.set_current(revision(4));
         assert_eq!(revisions.summary(), "4");

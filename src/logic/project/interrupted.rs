@@ -3,7 +3,7 @@
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
 use skep_model::project_record::ProjectRecord;
-use skep_model::revision::AttemptPhase;
+use skep_model::revision::{AttemptPhase, Refusal};
 use skep_model::service::Service;
 use skep_model::update_labels::UpdateLabels;
 
@@ -31,13 +31,15 @@ impl<'a> Project<'a> {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
-            (.., Some(current)) if revisions.refused == Some(current.number) => {
-                remedy = "send a newer revision, or undo the change in each copy and run";
-                let number = current.number;
-                (format!("a manager's folder of revision {number} has other files"), " --retry")
-            }
-            _ if let Some(number) = revisions.refused => {
-                (format!("revision {number} was refused before any change"), " --retry")
+            _ if let Some(refusal) = &revisions.refused => {
+                remedy = "send a newer revision, or correct or remove that folder and run";
+                let (number, folder) = (refusal.number, self.describe_folder(refusal));
+                let cause = if revisions.current.is_some_and(|it| it.number == number) {
+                    format!("{folder} differs from revision {number}, and shows no higher number")
+                } else {
+                    format!("revision {number} was refused before any change, from {folder}")
+                };
+                (cause, " --retry")
             }
             (_, Some(failed), _) => (format!("revision {} has failed", failed.number), " --retry"),
             (.., Some(current)) if revisions.lacks_files && revisions.attempt.is_none() => {
@@ -50,6 +52,11 @@ impl<'a> Project<'a> {
         let restore = if has_standby { " --restore-data" } else { "" };
         let command = format!("skep compose update --from DIR{restore}{flag}");
         Some(Problem::new(cause).run(remedy, command))
+    }
+
+    fn describe_folder(&self, refusal: &Refusal) -> String {
+        let node = refusal.node.parse().map(|id| self.catalog.node_name(id));
+        format!("{} on {}", argument(&refusal.directory), node.as_ref().unwrap_or(&refusal.node))
     }
 
     /// Names the services that `compose backup --stop` has not started again.
@@ -86,7 +93,7 @@ pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<P
                 .advise(" in its folder"),
         );
     }
-    if let Some(number) = record.history.revisions.refused {
+    if let Some(number) = record.history.revisions.refused_number() {
         let problem = Problem::new(format!("revision {number} was refused before any change"));
         let problem = problem.mention("fix the cause and run", "skep compose update --from DIR");
         return Some(problem.mention(", or give it up with", format!("{command} down")));

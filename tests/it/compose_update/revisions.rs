@@ -287,12 +287,13 @@ fn a_damaged_folder_changes_nothing() {
     assert_eq!(with_content("images/app.tar", &cut, "cannot load"), refused);
     assert_eq!(with_content("images/app.tar", &flip, "cannot load"), refused);
     for (old, new, text, listed) in [
-        ("x-skep: {revision: 2}", "", "has no revision", "1"),
-        ("revision: 2", "revision: 2.1", "a whole number", "1"),
+        ("x-skep: {revision: 2}", "", "has no revision", "1 (1 refused)"),
+        ("revision: 2", "revison: 2", "revison", "1 (1 refused)"),
+        ("revision: 2", "revision: 2.1", "a whole number", "1 (1 refused)"),
         ("revision: 2", "revision: 1", "with other files", "1 (1 refused)"),
         ("revision: 2}", "revision: 1}\n[", "compose.yaml", "1 (1 refused)"),
         ("revision: 2}", "revision: 0}", "a whole number", "1"),
-        ("name: shop", "", "has no project name", "1"),
+        ("name: shop", "", "has no project name", refused),
         ("services:", "services: [", "compose.yaml", refused),
         ("file: config", "file: absent", "absent", refused),
         ("sleep 999", "sleep $TIME", "for the variable TIME", refused),
@@ -322,9 +323,20 @@ fn a_change_without_a_new_number_fails_the_check() {
 
     fs::write(first.0.join("config"), "edited").unwrap();
     first.apply(&node, &[QUICK], 1, "with other files");
-    assert!(check().contains("folder of revision 1 has other files"), "{}", check());
-    Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "runs revision 2");
-    assert!(!check().contains("other files"), "{}", check());
+    let host = node.ok(&["node", "ls", "--format", "{{.Hostname}}"]);
+    let alarm = format!("{} on {host} differs from revision 1", first.0.display());
+    assert!(check().contains(&alarm), "{}", check());
+    let second = Folder::new(&node, 2, WEB);
+    second.apply(&node, &[QUICK], 0, "runs revision 2");
+    assert!(!check().contains("differs from"), "{}", check());
+
+    // Nobody types `--retry` at a site: the alarm ends when its own folder is good again.
+    fs::write(second.0.join("config"), "edited").unwrap();
+    second.apply(&node, &[QUICK], 1, "with other files");
+    first.apply(&node, &[QUICK], 0, "Nothing to do");
+    assert_eq!(revision(&node), "2 (2 refused)");
+    Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "Nothing to do");
+    assert_eq!(revision(&node), "2");
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

@@ -26,7 +26,7 @@ pub(super) struct Claim {
     project: String,
     pub record: ProjectClient,
     /// The ID of this node.
-    node: String,
+    pub node: String,
 }
 
 impl Claim {

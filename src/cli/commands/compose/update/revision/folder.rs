@@ -44,7 +44,7 @@ pub(super) struct Folder {
     pub stack: Stack,
     pub files: ProjectFiles,
     pub revision: Revision,
-    directory: PathBuf,
+    pub directory: PathBuf,
     compose_files: Vec<PathBuf>,
     /// The content of the files that `stack` was loaded from.
     contents: BTreeMap<PathBuf, Vec<u8>>,

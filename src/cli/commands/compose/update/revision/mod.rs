@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use skep_model::engine::service::Service;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
-use skep_model::revision::{LEVEL, Revisions};
+use skep_model::revision::{LEVEL, Refusal, Revisions};
 
 use self::action::{Action, Journal, Situation, Verdict};
 use self::claim::{Claim, Owner};
@@ -125,7 +125,7 @@ impl<'a> Run<'a> {
         loop {
             match self.step(ctx) {
                 Ok(Some((verdict, revisions))) => {
-                    self.record_conflict(verdict, &revisions, ctx);
+                    self.update_refusal(verdict, &revisions, ctx);
                     return self.conclude(verdict, &revisions, ctx);
                 }
                 Ok(None) if !monitor::is_interrupted() || self.waiting.is_none() => {}
@@ -203,17 +203,29 @@ impl<'a> Run<'a> {
         Ok(None)
     }
 
-    /// Lets the cluster check report a change whose number was not raised. `--retry` with the
-    /// current files ends the report of any refusal.
-    fn record_conflict(&self, verdict: Verdict, revisions: &Revisions, ctx: &Context) {
-        let Steps { args, project, folder, .. } = self.steps;
+    /// Lets the cluster check report a change whose number was not raised. The report of a refusal
+    /// ends once its folder has nothing new, or after `--retry` with the current files.
+    fn update_refusal(&self, verdict: Verdict, revisions: &Revisions, ctx: &Context) {
+        let Steps { args, project, folder, ref claim, .. } = self.steps;
         let Some((folder, current)) = folder.zip(revisions.current) else { return };
         // A copy that only adds the archives, or that is incomplete, is no change.
         let is_changed = || folder.revision.checksum != current.checksum && folder.verify().is_ok();
-        if verdict == Verdict::Conflict && revisions.refused.is_none() && is_changed() {
-            refusal::record(&ctx.client, project, current.number);
-        } else if verdict == Verdict::Current && args.retry {
-            refusal::edit(&ctx.client, project, &|revisions| revisions.refused = None);
+        let is_withdrawn = |refused: &Refusal| match verdict {
+            Verdict::Current if args.retry => true,
+            Verdict::Current | Verdict::Older { .. } => {
+                refused.node == claim.node
+                    && refused.directory == folder.directory.to_string_lossy()
+            }
+            _ => false,
+        };
+        match &revisions.refused {
+            None if verdict == Verdict::Conflict && is_changed() => {
+                refusal::record(&ctx.client, folder);
+            }
+            Some(refused) if is_withdrawn(refused) => refusal::edit(&ctx.client, project, &|it| {
+                it.refused.take_if(|it| it == refused);
+            }),
+            _ => {}
         }
     }
 

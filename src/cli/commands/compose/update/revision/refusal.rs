@@ -3,15 +3,18 @@
 
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
-use skep_model::revision::{LEVEL, Revisions};
+use skep_base::collections::{BTreeMap, BTreeSet};
+use skep_model::engine::service::Service;
+use skep_model::label;
+use skep_model::revision::{LEVEL, Refusal, Revisions};
 
+use super::folder::Folder;
 use crate::client::Client;
 use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, report};
 
-/// Records a folder that does not load, if `files` still show its project and number. `name` is
+/// Records a folder that does not load, if `files` still show its project or its number. `name` is
 /// the value of `-p`.
 pub(super) fn record_invalid(
     client: &Client,
@@ -21,22 +24,54 @@ pub(super) fn record_invalid(
 ) {
     let own = files.iter().filter(|(path, _)| path.starts_with(directory));
     let texts = Vec::from_iter(own.map(|(_, bytes)| String::from_utf8_lossy(bytes)));
-    let found = texts.iter().find_map(|text| Some((text, scan_number(text)?)));
-    let Some((text, number)) = found else { return };
+    let number = texts.iter().find_map(|text| scan_number(text));
+    // A config may have a line `name:` too.
+    let mut named = texts.iter().filter(|text| number.is_none() || scan_number(text).is_some());
     let from_variable = texts.iter().find_map(|text| scan_name(text, "COMPOSE_PROJECT_NAME="));
-    let Some(project) = name.or(from_variable).or_else(|| scan_name(text, "name:")) else { return };
-    if feature_level(client).is_ok_and(|level| level >= LEVEL) {
-        record(client, project, number);
+    let name = name.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
+    if name.is_none() && number.is_none() || !feature_level(client).is_ok_and(|it| it >= LEVEL) {
+        return;
     }
+    report(projects_for(client, name).and_then(|projects| {
+        let node = client.brief_info()?.swarm.node_id;
+        for project in projects {
+            edit(client, &project, &|revisions| {
+                // Without both lines, only a project that has revisions can be meant.
+                let current = revisions.current.map(|it| it.number);
+                let number = number.filter(|_| name.is_some() || current.is_some()).or(current);
+                if let Some(number) = number {
+                    revisions.add_refused(new_refusal(number, &node, directory));
+                }
+            });
+        }
+        Ok(())
+    }));
 }
 
-/// Records a refused folder, unless it has an older revision than the project.
-pub(super) fn record(client: &Client, project: &str, number: u64) {
-    edit(client, project, &|revisions| {
-        if revisions.current.is_none_or(|current| current.number <= number) {
-            revisions.add_refused(number);
-        }
-    });
+/// A folder without a name may be meant for any deployed project.
+fn projects_for(client: &Client, name: Option<&str>) -> Result<BTreeSet<String>, CliError> {
+    if let Some(name) = name {
+        return Ok([name.to_owned()].into());
+    }
+    let services: Vec<Service> = client.get("/services")?;
+    let names = services.iter().filter_map(|service| label::STACK.get(&service.spec.labels));
+    Ok(names.map(str::to_owned).collect())
+}
+
+/// Records a refused folder that loads.
+pub(super) fn record(client: &Client, folder: &Folder) {
+    report(client.brief_info().map(|info| {
+        let refusal = of_folder(folder, &info.swarm.node_id);
+        edit(client, &folder.stack.name, &|revisions| revisions.add_refused(refusal.clone()));
+    }));
+}
+
+pub(super) fn of_folder(folder: &Folder, node: &str) -> Refusal {
+    new_refusal(folder.revision.number, node, &folder.directory)
+}
+
+fn new_refusal(number: u64, node: &str, directory: &Path) -> Refusal {
+    Refusal { number, node: node.to_owned(), directory: directory.to_string_lossy().into_owned() }
 }
 
 /// Changes the record, unless an attempt or a concurrent write is under way. The next run then does

@@ -65,7 +65,7 @@ impl Steps<'_> {
         };
         if let Some(folder) = folder.filter(|_| action != Action::Complete) {
             folder.verify().inspect_err(|_| {
-                refusal::record(&ctx.client, self.project, folder.revision.number);
+                refusal::record(&ctx.client, folder);
             })?;
             project_files::check_not_restoring(self.project, &self.claim.record.state()?, "")?;
         }
@@ -102,7 +102,7 @@ impl Steps<'_> {
     fn withdraw(
         &self,
         error: CliError,
-        refused: Revision,
+        refused: &Folder,
         seen: &Revisions,
         before: &Snapshot,
         ctx: &Context,
@@ -111,7 +111,7 @@ impl Steps<'_> {
         report(self.claim.edit(&|revisions| {
             revisions.attempt.clone_from(&seen.attempt);
             if !monitor::is_interrupted() {
-                revisions.add_refused(refused.number);
+                revisions.add_refused(refusal::of_folder(refused, &self.claim.node));
             }
         }));
         error
@@ -127,7 +127,7 @@ impl Steps<'_> {
         let options = DeployOptions { files: Some(folder.files.clone()), ..self.options() };
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
+            .map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
         let stack = folder.stack_for(&tags, &before.services, &ctx.client);
         let mut has_written = false;
         let deployed = stack.and_then(|stack| {
@@ -138,7 +138,7 @@ impl Steps<'_> {
         });
         match deployed {
             Err(error) if !has_written => {
-                return Err(self.withdraw(error, folder.revision, seen, before, ctx));
+                return Err(self.withdraw(error, folder, seen, before, ctx));
             }
             result => result?,
         }
@@ -174,7 +174,7 @@ impl Steps<'_> {
         ctx.print_line(&format!("Applying revision {}", folder.revision.number))?;
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
+            .map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
         let prepared = self.plan(folder, &tags, before, ctx).and_then(|(plan, changes)| {
             let mut updater =
                 Updater::new(self.args, self.project, before, changes, ctx.for_progress())?;
@@ -182,7 +182,7 @@ impl Steps<'_> {
             Ok((plan, updater.prepare()?, updater))
         });
         let (mut plan, mut monitor, mut updater) =
-            prepared.map_err(|error| self.withdraw(error, folder.revision, seen, before, ctx))?;
+            prepared.map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
         let fence = || self.claim.check().map(drop);
         updater.fence = &fence;
         let result = self.create_objects(&mut plan, &mut updater.changes, ctx);
@@ -218,7 +218,7 @@ impl Steps<'_> {
     ) -> Result<(), CliError> {
         self.claim.edit(&|revisions| {
             let Some(attempt) = &mut revisions.attempt else { return };
-            revisions.refused.take_if(|number| *number <= attempt.revision.number);
+            revisions.refused.take_if(|it| it.number <= attempt.revision.number);
             let mut created = changes::new_objects(plan);
             created.extend(attempt.created.drain(..));
             attempt.created.extend(created);
