@@ -164,9 +164,11 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Takeover(args) => commands::takeover::run(&args, ctx),
         Command::Restore(args) => backup::restore(&args, ctx, hooks),
         Command::Check(check) if check.cluster => cluster_check::run(&check, ctx),
-        Command::Check(check) if check.strict || check.format.is_some() => Err(error::plain(
-            "--format and --strict apply only to the cluster check: add --cluster",
-        )),
+        Command::Check(check) if check.strict || check.metered || check.format.is_some() => {
+            Err(error::plain(
+                "--format, --metered and --strict apply only to the cluster check: add --cluster",
+            ))
+        }
         Command::Check(check) => host::check(&check, ctx, hooks),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Compose(args) => commands::compose::run(args, ctx),

@@ -10,6 +10,8 @@ use skep_base::encoding::wire;
 use skep_base::encoding::wire::{Kind, WireError};
 use skep_base::time::Span;
 
+use crate::node::Node;
+
 /// The resource's kind in the store.
 pub const RESOURCE_KIND: &str = "dispatcher";
 
@@ -72,6 +74,14 @@ impl Dispatcher {
     #[must_use]
     pub fn metered_ping_interval(self) -> Option<Span> {
         (self.heartbeat >= METERED_HEARTBEAT_MIN).then(|| self.heartbeat.min(PING_INTERVAL_MAX))
+    }
+
+    /// The ping interval of `node`, if it is a metered worker. It and all managers must support that.
+    #[must_use]
+    pub fn ping_interval_of(self, node: &Node, cluster_level: u32) -> Option<Span> {
+        node.description.outbound_only?;
+        let level = cluster_level.min(node.description.feature_level?);
+        self.metered_ping_interval().filter(|_| level >= METERED_LEVEL)
     }
 
     /// How much later than other nodes a silent metered worker is Down, if there are such workers.

@@ -3,13 +3,14 @@
 #   usage: sudo tests/bench/metered.sh     (SKEP=path skips the release build)
 # The cluster has MANAGERS (default 1) managers, WORKERS (default 50) workers that each have their own
 # masquerading router, and a global service that publishes a port. The count starts once the workers have
-# been idle for SETTLE_SECONDS (default 130), and lasts COUNT_SECONDS (default 600).
+# been idle for SETTLE_SECONDS (default 130), and lasts COUNT_SECONDS (default 600). It includes
+# a cluster check every 100 s, which is what the cron jobs of three managers add up to.
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/budgets.sh
 
-BUDGET_MB=10
+BUDGET_MB=10 CHECK_SECONDS=100
 managers=${MANAGERS:-1} workers=${WORKERS:-50} seconds=${COUNT_SECONDS:-600}
 total=$((managers + workers))
 
@@ -53,6 +54,7 @@ RULES
 
 count_nodes() { api_of 1 /nodes | jq "map(select($1)) | length"; }
 all_are_outbound_only() { [ "$(count_nodes '.Status.Message // "" | contains("outbound-only")')" = "$workers" ]; }
+sleep_until() { sleep $(($1 > SECONDS ? $1 - SECONDS : 0)); }
 port_answers() { in_netns "$1" curl -fsS --max-time 5 -o /dev/null http://127.0.0.1:8080/; }
 
 need_skep release
@@ -70,7 +72,15 @@ WAIT_SECONDS=300 wait_for "all workers to be outbound-only" all_are_outbound_onl
 cli_timeout=600 on 1 service create -q --name web --mode global --publish 8080:80 skep/hello >/dev/null
 sleep "${SETTLE_SECONDS:-130}"
 start_counter "$total"
-sleep "$seconds"
+start=$SECONDS
+for ((checks = 0; checks * CHECK_SECONDS < seconds; checks++)); do
+  sleep_until $((start + checks * CHECK_SECONDS))
+  # The check fails for the name server, which these machines lack.
+  report=$(on $((checks % managers + 1)) check --cluster --format json) || :
+  jq -e 'any(.Checks[]; .Check == "nodes") and all(.Checks[]; .Check != "nodes" or (.Problem | not))' \
+    <<<"$report" >/dev/null || die "the check has not reached all nodes: $report"
+done
+sleep_until $((start + seconds))
 bytes=$(in_netns "$total" nft -j list counter inet meter_bytes total | jq '.nftables[].counter.bytes // empty')
 at_most "one of $workers workers with $managers managers, MB a day" $BUDGET_MB "$(calculate "$bytes * 86400 / $seconds / 1e6")"
 at_least "nodes that are still ready" "$total" "$(count_nodes '.Status.State == "ready"')"

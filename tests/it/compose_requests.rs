@@ -4,7 +4,7 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::mpsc::{Sender, channel};
 
 use crate::compose::Project;
@@ -27,7 +27,13 @@ fn forward(mut client: UnixStream, daemon: &Path, requests: &Sender<String>) -> 
 }
 
 /// Runs a command, which must exit with `code`, and returns its requests.
-pub(crate) fn requests_of(node: &Node, mut command: Command, code: i32) -> Vec<String> {
+pub(crate) fn requests_of(node: &Node, command: Command, code: i32) -> Vec<String> {
+    let (requests, output) = requests_and_output(node, command);
+    assert_eq!(output.status.code(), Some(code), "{output:?}");
+    requests
+}
+
+pub(crate) fn requests_and_output(node: &Node, mut command: Command) -> (Vec<String>, Output) {
     let (path, daemon) = (node.dir.join("counted.sock"), node.socket());
     let (listener, (sender, requests)) = (UnixListener::bind(&path).unwrap(), channel());
     std::thread::spawn(move || {
@@ -37,9 +43,8 @@ pub(crate) fn requests_of(node: &Node, mut command: Command, code: i32) -> Vec<S
         }
     });
     let output = command.env("SKEP_HOST", format!("unix://{}", path.display())).output().unwrap();
-    assert_eq!(output.status.code(), Some(code), "{output:?}");
     std::fs::remove_file(path).unwrap();
-    requests.try_iter().collect()
+    (requests.try_iter().collect(), output)
 }
 
 #[test]

@@ -60,6 +60,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         Some(view) => view,
         None => Arc::new(engine.status()?.manager.ok_or(RequestError::NotManager)?.view),
     };
+    let feature_level = view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level);
     let member = |(node, state): &(Arc<Node>, NodeState)| Member {
         id: node.id.to_string(),
         hostname: node.description.hostname.clone(),
@@ -70,11 +71,12 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         is_outbound_only: node.description.outbound_only.is_some(),
         version: node.description.engine_version.clone(),
         feature_level: node.feature_level(),
+        is_metered: view.dispatcher.ping_interval_of(node, feature_level).is_some(),
     };
     let mut details = Details::default();
     Ok(Reply::json(&Membership {
         has_quorum,
-        feature_level: view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level),
+        feature_level,
         members: view.nodes.iter().map(member).collect(),
         service_warnings: details.record_all(problems::lines(&view)),
         replaces_managers: view.cluster.as_ref().is_some_and(|cluster| cluster.managers > 0),

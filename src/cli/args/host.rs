@@ -16,6 +16,9 @@ pub struct Check {
     /// with --cluster: the output format, "table" (default) or "json"
     #[argh(option, arg_name = "string")]
     pub format: Option<String>,
+    /// with --cluster: also let metered workers test ports, path MTUs and name servers
+    #[argh(switch)]
+    pub metered: bool,
     /// with --cluster: also fail for every problem that the dashboard lists
     #[argh(switch)]
     pub strict: bool,

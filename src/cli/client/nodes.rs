@@ -50,12 +50,20 @@ pub(crate) fn request_all<T: Send>(
     nodes: &[NodeClient],
     request: impl Fn(&Client) -> Result<T, CliError> + Sync,
 ) -> Vec<Result<T, CliError>> {
+    request_by_node(nodes, |node| request(&node.client))
+}
+
+/// As [`request_all`], for a request that depends on the node.
+pub(crate) fn request_by_node<T: Send>(
+    nodes: &[NodeClient],
+    request: impl Fn(&NodeClient) -> Result<T, CliError> + Sync,
+) -> Vec<Result<T, CliError>> {
     let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(node) = nodes.get(index) else { return };
-            let result = request(&node.client);
+            let result = request(node);
             results.lock().push((index, result));
         }
     };

@@ -1,7 +1,7 @@
 //! Reads the cluster's heartbeat period, and what it means for each node.
 
 use skep_base::time::Span;
-use skep_model::dispatcher::{Dispatcher, METERED_LEVEL, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::dispatcher::{Dispatcher, RESOURCE_KIND, RESOURCE_NAME};
 use skep_model::node::Node;
 
 use super::Store;
@@ -12,10 +12,8 @@ impl Store {
         stored.and_then(|it| Dispatcher::decode(&it.payload).ok()).unwrap_or_default()
     }
 
-    /// The ping interval of `node`, if it is a metered worker. It and all managers must support that.
+    /// The ping interval of `node`, if it is a metered worker.
     pub(crate) fn metered_ping_interval(&self, node: &Node) -> Option<Span> {
-        node.description.outbound_only?;
-        let level = self.cluster()?.feature_level.min(node.description.feature_level?);
-        self.dispatcher().metered_ping_interval().filter(|_| level >= METERED_LEVEL)
+        self.dispatcher().ping_interval_of(node, self.cluster()?.feature_level)
     }
 }

@@ -100,6 +100,10 @@ engine! {
             /// The highest level that its release supports.
             feature_level: u32,
         }
+        omit {
+            /// An outbound-only worker that saves traffic, because the heartbeat period is long.
+            is_metered: bool,
+        }
     }
 
     /// `POST /skep/check`: the results of one node's probes.

@@ -10,8 +10,9 @@ use super::failover::leader;
 use super::volume_moves::{file, run};
 use super::{Cluster, address, upgrade};
 use crate::backup::{path_in, with_passphrase};
+use crate::compose_requests::requests_and_output;
 use crate::net::in_netns;
-use crate::node::{Node, WAIT_TIMEOUT, run_checked};
+use crate::node::{Node, SKEP, WAIT_TIMEOUT, run_checked};
 
 /// Accepts nothing from outside, and drops the packets of connections that it does not know.
 const ROUTER_RULES: &str = "
@@ -284,6 +285,14 @@ fn a_worker_behind_nat_goes_quiet_with_a_long_heartbeat_and_still_works() {
     home.wait_until_quiet(manager);
     assert_eq!(state_of(manager, &id), "ready");
     wait_for_port(manager, 8001, "a");
+
+    for (flags, probes) in [(&["--strict"], 1), (&["--metered"], 2)] {
+        let mut check = manager.command(SKEP);
+        check.args(["check", "--cluster"]).args(flags);
+        let (requests, _) = requests_and_output(manager, check);
+        let is_probe = |it: &&String| it.starts_with("POST") && it.ends_with("/skep/check");
+        assert_eq!(requests.iter().filter(is_probe).count(), probes, "{requests:#?}");
+    }
 
     // The worker's last ping is older than this task's lease.
     let line = format!(

@@ -348,13 +348,19 @@ step_worker_boots_offline() {
   wait_for_worker Ready
 }
 
-# The connections of the last check close within two minutes.
+# The connections of the last step close within two minutes. The cron jobs of three boards then add up
+# to one cluster check in 100 s.
 step_idle_worker() {
-  local seconds=180 sent written
+  local seconds start sent written
   sleep 130
   card_sync $worker
   sent=$(uplink_bytes) written=$(card_written_bytes $worker)
-  sleep $seconds
+  start=$SECONDS
+  for _ in 1 2; do
+    chore 'skep check --cluster --strict'
+    sleep 97
+  done
+  seconds=$((SECONDS - start))
   card_sync $worker
   sent=$((($(uplink_bytes) - sent) * 86400 / seconds)) written=$(($(card_written_bytes $worker) - written))
   note "the idle worker exchanges $sent bytes a day"

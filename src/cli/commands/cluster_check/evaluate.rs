@@ -35,13 +35,14 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
     }
     versions(&mut findings, cluster, nodes);
     if !responders.is_empty() {
-        ports::evaluate(&mut findings, &responders);
+        let probers = Vec::from_iter(responders.iter().copied().filter(|(_, it)| !it.skips_probes));
+        ports::evaluate(&mut findings, &probers);
         path_mtus(&mut findings, nodes);
         ipv4(&mut findings, &responders);
         clocks(&mut findings, &responders);
         disks(&mut findings, &responders);
         problems::of_usage(&mut findings, &responders);
-        name_servers(&mut findings, &responders);
+        name_servers(&mut findings, &probers);
         warnings(&mut findings, cluster, &responders);
     }
     for text in &cluster.service_warnings {
@@ -182,6 +183,10 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
     for node in nodes.iter().filter(|node| node.member.is_outbound_only) {
         let text = "outbound-only, so inbound ports are expected to be closed; only 2377/tcp and \
                     7947/tcp to the managers are needed";
+        findings.add("nodes", Info, &node.name, text, "");
+    }
+    for node in nodes.iter().filter(|node| node.report.as_ref().is_ok_and(|it| it.skips_probes)) {
+        let text = "metered, so it tests ports, path MTUs and name servers only with --metered";
         findings.add("nodes", Info, &node.name, text, "");
     }
 }

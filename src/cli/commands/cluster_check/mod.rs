@@ -22,7 +22,7 @@ use self::findings::Verdict;
 use self::problems::ClusterState;
 use crate::args::host::Check;
 use crate::client::Client;
-use crate::client::nodes::{NodeClient, request_all};
+use crate::client::nodes::{NodeClient, request_by_node};
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::node_warnings::{self, labels};
@@ -60,6 +60,8 @@ enum Unchecked {
 #[derive(Clone, Debug, Default)]
 struct Report {
     probes: NodeProbes,
+    /// The node was not asked for `probes`, to save its traffic.
+    skips_probes: bool,
     warnings: Vec<Warning>,
     usage: NodeUsage,
     clock: ClockSample,
@@ -104,8 +106,13 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
     };
     let clients: Vec<NodeClient> = members.iter().zip(labels(&names)).map(client).collect();
     let start = Instant::now();
+    // Cron runs this command every few minutes, and the probes are two thirds of its traffic.
+    let skips_probes = |id: &str| {
+        !args.metered && members.iter().any(|it| it.id == id && it.is_metered && !it.is_down)
+    };
     // A node that is down is asked too: it may only have lost its own connections to the managers.
-    let reports = request_all(&clients, |client| fetch_report(client, start));
+    let reports =
+        request_by_node(&clients, |node| fetch_report(&node.client, start, skips_probes(&node.id)));
     let mut nodes = Vec::new();
     for ((member, client), report) in members.into_iter().zip(clients).zip(reports) {
         let report = match report {
@@ -148,7 +155,7 @@ fn fetch_state(client: &Client) -> Result<ClusterState, CliError> {
     })
 }
 
-fn fetch_report(client: &Client, start: Instant) -> Result<Report, CliError> {
+fn fetch_report(client: &Client, start: Instant, skips_probes: bool) -> Result<Report, CliError> {
     let warnings = node_warnings::fetch(client, TIMEOUT_SECS)?.warnings;
     let elapsed = || i64::try_from(start.elapsed().as_micros()).unwrap_or(i64::MAX);
     let (mut clock, mut node_usage) =
@@ -162,12 +169,16 @@ fn fetch_report(client: &Client, start: Instant) -> Result<Report, CliError> {
             clock = ClockSample { micros: time - (sent + error), error };
         }
         node_usage = usage.node;
-        if 2 * error < FAST_MICROS {
+        if 2 * error < FAST_MICROS || skips_probes {
             break;
         }
     }
-    let probes = client.post_within("/skep/check", PROBE_TIMEOUT_SECS)?;
-    Ok(Report { probes, warnings, usage: node_usage, clock })
+    let probes = if skips_probes {
+        NodeProbes::default()
+    } else {
+        client.post_within("/skep/check", PROBE_TIMEOUT_SECS)?
+    };
+    Ok(Report { probes, skips_probes, warnings, usage: node_usage, clock })
 }
 
 impl Unchecked {

@@ -196,6 +196,15 @@ fn outbound_only_worker_needs_only_tcp_to_the_managers() {
             3,
             |it| {
                 behind_nat(it);
+                (it.report(2).probes, it.report(2).skips_probes) = (NodeProbes::default(), true);
+                it.warn(2, KIND_NETWORK, "no route; run 'ip route'");
+            },
+            &["nodes info n2: outbound-only", "nodes info n2: metered", "node warnings FAILED n2"],
+        ),
+        (
+            3,
+            |it| {
+                behind_nat(it);
                 it.cut(TUNNEL, NO_RESPONSE, |from, _| from == 2);
             },
             &["nodes info n2:", "port 7947/tcp FAILED n2: cannot reach 7947/tcp on n0:"],
