@@ -2,7 +2,7 @@
 
 use skep_base::collections::BTreeSet;
 use skep_model::engine::service::Service;
-use skep_model::revision::{AttemptPhase, Revision, Revisions};
+use skep_model::revision::{AttemptPhase, Revisions};
 use skep_model::update_labels::UpdateLabels;
 
 use super::action::Action;
