@@ -10,9 +10,9 @@ use skep_logic::worker::io::Action;
 use skep_model::data_name::DataName;
 use skep_model::network::NetworkSpec;
 use skep_model::node::{Availability, NodeSpec, Role};
-use skep_model::service::{Mode, NetworkAttachment, Service};
+use skep_model::service::{Mode, NetworkAttachment, Service, ServiceSpec};
 use skep_model::standby::{Goal, Settings, StandbyCommand};
-use skep_model::volume_move::MoveCommand;
+use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::machine::Machine;
 use super::volumes::{add_data, compose_labels, set_definition, volume_of};
@@ -26,6 +26,8 @@ use crate::trace::trace;
 #[derive(Clone, Copy)]
 enum Cluster {
     ThreeManagers,
+    /// Three managers, with the invariants of [`super::volumes`].
+    Volumes,
     /// One drained manager and three workers, with the invariants of [`super::data_history`].
     Data,
     /// The same nodes, with the invariants of [`standbys`].
@@ -44,12 +46,15 @@ const RACES: &[Race] = &[
     (Cluster::Data, World::deploy_on_an_image_with_an_empty_bind),
     (Cluster::Data, World::recreation_while_the_first_task_stops),
     (Cluster::Standbys, World::standby_before_the_first_start),
+    (Cluster::ThreeManagers, World::follower_fails_during_the_demotion_of_the_leader),
+    (Cluster::Volumes, World::leader_learns_late_of_a_publication),
+    (Cluster::ThreeManagers, World::merge_while_a_container_stops),
 ];
 
 /// The default number of seeds, which plays each race once.
 pub(crate) const SEEDS: u64 = RACES.len() as u64;
 
-/// The sole manager of the clusters with data.
+/// The sole manager of the clusters with workers.
 const MANAGER: usize = 0;
 
 /// The limit for one step of a race.
@@ -67,13 +72,14 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     let base = Scenario { race: true, ..Scenario::default() };
     let scenario = match cluster {
         Cluster::ThreeManagers => base,
+        Cluster::Volumes => Scenario { volumes: true, moves: true, ..base },
         Cluster::Data => Scenario { volumes: true, moves: true, accidents: true, ..base },
         Cluster::Standbys => Scenario { moves: true, standbys: true, ..base },
     };
     let mut world = World::new(options, scenario);
     world.run_for(SETTLE_TIME);
     world.step_until("the cluster", World::all_have_sessions);
-    if !matches!(cluster, Cluster::ThreeManagers) {
+    if matches!(cluster, Cluster::Data | Cluster::Standbys) {
         world.drain(MANAGER);
     }
     race(&mut world);
@@ -132,8 +138,8 @@ impl World {
         self.run_for(SETTLE_TIME);
         // The follower acknowledges nothing, so the leader cannot tell it of the new epoch.
         self.machines[follower].disk.stalled_until = self.now + Span::from_secs(5);
-        let (id, last_index) = (self.machines[follower].id, self.last_index(leader));
-        self.clients.iter_mut().for_each(|client| client.hint = Some(id));
+        let last_index = self.last_index(leader);
+        self.direct_clients_to(follower);
         let (kind, name) = ("note".to_owned(), "race".to_owned());
         self.script.push_back(Command::SetResource { kind, name, payload: vec![1] });
         self.step_until("the command", |it| it.last_index(leader) > last_index);
@@ -153,10 +159,10 @@ impl World {
         self.held_events = Some(
             |event| matches!(action_of(event), Some(Action::Prepare(it)) if it.task.is_sole_replica),
         );
-        self.submit(Command::CreateService { spec: Box::new(web.validate().unwrap()) });
+        self.submit_service(web);
         for replicas in [2, 1] {
             self.run_for(SETTLE_TIME);
-            self.submit(update(&self.only_service(), |it| it.mode = Mode::Replicated { replicas }));
+            self.scale_only_service(replicas);
         }
         self.run_for(super::MESH_SYNC_TIMEOUT);
         let is_removed =
@@ -267,6 +273,75 @@ impl World {
         self.power_off(holder);
         self.run_for(STEP_TIMEOUT);
     }
+
+    /// A follower fails before the leader's demotion commits. The leader must then stay a voter,
+    /// because the other follower is no quorum without it.
+    fn follower_fails_during_the_demotion_of_the_leader(&mut self) {
+        let leader = self.leader().expect("a leader");
+        let (failed, slow) = ((leader + 1) % 3, (leader + 2) % 3);
+        // The stall delays the commit until the leader has noticed the failure.
+        self.machines[slow].disk.stalled_until = self.now + Span::from_secs(5);
+        let last_index = self.last_index(leader);
+        self.direct_clients_to(leader);
+        self.change_node(leader, |spec| spec.role = Role::Worker);
+        self.step_until("the demotion", |it| it.last_index(leader) > last_index);
+        self.crash(failed, true, SETTLE_TIME);
+        self.run_for(SETTLE_TIME + SETTLE_TIME);
+    }
+
+    /// The target of a move has published its copy, but the response is slow. The move can still
+    /// abort, which would lose the writes of a task on the target.
+    fn leader_learns_late_of_a_publication(&mut self) {
+        let volume = DataName::new("data");
+        let target = (self.run_database(&volume) + 1) % 3;
+        let node = self.machines[target].id;
+        let start = MoveCommand::Start { volume: volume.clone(), from: None, to: Some(node) };
+        self.script.push_back(Command::MoveVolume(start));
+        let is_committed = |world: &Self| {
+            world.reference.store.volume_moves().iter().any(|it| it.phase == Phase::Committed)
+        };
+        self.step_until("the switch of the claims", is_committed);
+        // Before the publication, the target itself would refuse a task for lack of its data.
+        self.held_events = Some(|event| {
+            matches!(event, MachineEvent::Move(_))
+                || matches!(action_of(event), Some(Action::Prepare(_)))
+        });
+        self.step_until("the publication", |it| it.copy_on(node, &volume).is_some());
+        self.held_events = Some(|event| matches!(event, MachineEvent::Move(_)));
+        self.run_for(SETTLE_TIME);
+        assert!(is_committed(self), "the race failed: {}", self.describe());
+        self.held_events = None;
+    }
+
+    /// A new cluster is forced on a manager that has missed the stop of a task. The task's node
+    /// returns while the container is still stopping, and new tasks then need addresses.
+    fn merge_while_a_container_stops(&mut self) {
+        let mut web = spec("web", "stubborn", Mode::Replicated { replicas: 1 }, 0);
+        web.task.container.stop_grace = Some(STEP_TIMEOUT);
+        self.submit_service(web);
+        self.run_for(SETTLE_TIME);
+        let (host, leader) = (self.host_with_a_container(), self.leader().expect("a leader"));
+        let other_than = |hosts: [usize; 2]| (0..3).find(|it| !hosts.contains(it)).unwrap();
+        let survivor = other_than([host, leader]);
+        // New tasks must go elsewhere, because a worker waits for an address that its own host uses.
+        self.change_node(host, |spec| spec.availability = Availability::Pause);
+        self.await_responses();
+        self.run_for(SETTLE_TIME);
+        self.disconnect(survivor, SETTLE_TIME);
+        self.direct_clients_to(leader);
+        self.scale_only_service(0);
+        self.step_until("the stop signal", |it| !it.machines[host].runtime.signalled.is_empty());
+        self.crash(other_than([host, survivor]), true, STEP_TIMEOUT);
+        let outage = SETTLE_TIME + SETTLE_TIME;
+        self.disconnect(host, outage);
+        self.healed_at = self.now + outage;
+        self.force_after_loss(survivor, Span::from_secs(5));
+        self.step_until("the new cluster", Self::has_recovered);
+        self.run_until(self.healed_at, |_| false);
+        self.step_until("the merge", |it| it.machines[host].has_session());
+        self.scale_only_service(3);
+        self.run_for(STEP_TIMEOUT);
+    }
 }
 
 /// The steps of the races.
@@ -297,6 +372,20 @@ impl World {
         self.await_responses();
     }
 
+    /// Makes every client send its next request to this manager.
+    fn direct_clients_to(&mut self, host: usize) {
+        let id = self.machines[host].id;
+        self.clients.iter_mut().for_each(|client| client.hint = Some(id));
+    }
+
+    fn submit_service(&mut self, spec: ServiceSpec) {
+        self.submit(Command::CreateService { spec: Box::new(spec.validate().unwrap()) });
+    }
+
+    fn scale_only_service(&mut self, replicas: u64) {
+        self.submit(update(&self.only_service(), |it| it.mode = Mode::Replicated { replicas }));
+    }
+
     fn all_have_sessions(&self) -> bool {
         self.machines.iter().all(Machine::has_session)
     }
@@ -323,6 +412,11 @@ impl World {
 
     fn only_service(&self) -> Arc<Service> {
         Arc::clone(self.reference.store.services().next().expect("the service exists"))
+    }
+
+    fn host_with_a_container(&self) -> usize {
+        let host = self.machines.iter().position(|it| it.runtime.running().next().is_some());
+        host.expect("a container runs")
     }
 
     /// The host on which a container uses the data.
