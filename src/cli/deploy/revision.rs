@@ -132,16 +132,21 @@ pub(crate) fn forget_refusal(client: &Client, project: &str) -> Result<(), CliEr
     ignore_not_found(edit(client, project, &|revisions| revisions.refused = None))
 }
 
+/// The `x-skep.revision` of a file that is not translated yet.
+pub(crate) fn number_of(file: &Project) -> Option<u64> {
+    match &file.root.get("x-skep")?.get("revision")?.value {
+        Value::Int(number) => u64::try_from(*number).ok(),
+        Value::String(text) => text.parse().ok(),
+        _ => None,
+    }
+}
+
 /// Lets `up` start a restored revision that is older than the project's. A newer one is then applied
 /// as an update, with its rollback.
 pub(crate) fn record_restore(client: &Client, file: &Project) -> Result<(), CliError> {
-    let number = match file.root.get("x-skep").and_then(|it| it.get("revision")).map(|it| &it.value)
-    {
-        Some(Value::Int(number)) => u64::try_from(*number).ok(),
-        Some(Value::String(text)) => text.parse().ok(),
-        _ => None,
+    let Some((project, number)) = file.root.str_at("name").zip(number_of(file)) else {
+        return Ok(());
     };
-    let Some((project, number)) = file.root.str_at("name").zip(number) else { return Ok(()) };
     edit(client, project, &|revisions| {
         if let Some(current) = revisions.current.as_mut().filter(|it| it.number > number) {
             current.number = number;

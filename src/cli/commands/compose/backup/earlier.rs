@@ -16,6 +16,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use skep_archive::{copy_backup, for_each_file};
+use skep_compose::project::Project;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectState;
 use skep_model::engine::project_backup::{Archive, Manifest, SavedData};
@@ -24,6 +25,8 @@ use super::content::Content;
 use super::failed;
 use super::folder::BackupFolder;
 use crate::client::Client;
+use crate::commands::compose::stale_files::implicit_names;
+use crate::deploy::revision;
 use crate::error::CliError;
 
 /// An archive of the folder that the new backup takes over from the previous one.
@@ -47,20 +50,25 @@ struct Missing {
 }
 
 impl EarlierFolder {
-    /// Call this before `backup` begins the new backup. `folder` is the project's.
+    /// Call this before `backup` begins the new backup.
     pub(super) fn find(
         previous: &Manifest,
         new: &Manifest,
         backup: &BackupFolder,
-        folder: &Path,
+        file: &Project,
         content: &Content,
         state: &ProjectState,
     ) -> Vec<Self> {
+        let folder = &file.directory;
         let data =
             state.groups.iter().flat_map(|group| &group.data).filter_map(DataName::bind_path);
         let mut ignored =
             Vec::from_iter(data.filter(|path| !folder.starts_with(path)).map(Path::to_owned));
         ignored.extend(content.skipped.iter().cloned());
+        // A checkout has set these aside, if a newer revision lacks them.
+        if revision::number_of(file).is_some() {
+            ignored.extend(implicit_names(&new.options, &[]).iter().map(|name| folder.join(name)));
+        }
         let inspect = |archive: &Archive, source: String| {
             let path = backup.path_of(archive);
             let missing = find_missing(&path, folder, &source, &ignored)?;

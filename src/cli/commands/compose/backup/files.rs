@@ -25,6 +25,7 @@ use super::failed;
 use super::folder::BackupFolder;
 use crate::commands::compose::stale_files::{implicit_names, set_aside};
 use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::revision;
 use crate::error::{CliError, plain, report};
 
 const STAGING: &str = ".skep-restore";
@@ -329,6 +330,10 @@ impl Staged {
             self.replaced =
                 existing.filter(|it| !it.ends_with(STAGING) && !backup.starts_with(it)).collect();
         }
+        // A revision consists of exactly its own files. Another project may need the user's `.env`.
+        if file.and_then(revision::number_of).is_some() {
+            self.replaced.extend(self.foreign_files(&manifest.options));
+        }
         let inside =
             |path: &Path, folder: &Path| path.strip_prefix(folder).ok().map(Path::to_owned);
         let sources = file.iter().flat_map(|file| bind_sources(file).map(|it| file.resolve(it)));
@@ -365,7 +370,8 @@ impl Staged {
         let variables = fs::read(self.root.join(".env")).unwrap_or_default();
         let names = implicit_names(options, &variables);
         let foreign = names.into_iter().filter(|name| !self.root.join(name).exists());
-        foreign.map(|name| self.target.join(name)).filter(|path| path.is_file()).collect()
+        let paths = foreign.map(|name| self.target.join(name));
+        paths.filter(|path| path.is_file() && !self.replaced.contains(path)).collect()
     }
 
     pub(super) fn merge(self) -> Result<(), CliError> {

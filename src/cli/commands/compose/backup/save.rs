@@ -94,14 +94,7 @@ pub(in crate::commands::compose) fn run(
     let (name, options) = (&project.name, &plan.manifest.options);
     let (mut folder, previous) = BackupFolder::create(target.clone(), name)?;
     let earlier = previous.as_ref().map(|previous| {
-        EarlierFolder::find(
-            previous,
-            &plan.manifest,
-            &folder,
-            &whole_file.directory,
-            content,
-            state,
-        )
+        EarlierFolder::find(previous, &plan.manifest, &folder, whole_file, content, state)
     });
     let mut earlier = earlier.unwrap_or_default();
     let is_known = &|name: &DataName| content.accounts_for(name);
@@ -251,7 +244,7 @@ impl Plan {
 }
 
 /// The present paths of the files that the last deploy has read, and of the file's bind sources.
-/// `.env` always counts, because a deploy succeeds without it.
+/// `.env` always counts, because a deploy succeeds without it, unless a revision has removed it.
 fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<DataName> {
     let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
         let path = Path::new(&it.path);
@@ -260,7 +253,7 @@ fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<DataName> {
     let binds = bind_sources(file).map(|source| file.resolve(source));
     deployed
         .chain(binds)
-        .chain([file.directory.join(".env")])
+        .chain(revision::number_of(file).is_none().then(|| file.directory.join(".env")))
         .map(|path| DataName::from_path(&path))
         .collect()
 }
