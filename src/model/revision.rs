@@ -72,6 +72,8 @@ pub struct Refusal {
     pub node: String,
     /// The folder on that node.
     pub directory: String,
+    /// The project was named with `-p`. Otherwise the folder's files name it, perhaps by a typo.
+    pub has_name_option: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +99,7 @@ pub struct RevisionsSwap {
 
 crate::json_keys!(@reflect Revision { number, checksum, archives });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
-crate::json_keys!(@reflect Refusal { number, node, directory });
+crate::json_keys!(@reflect Refusal { number, node, directory, has_name_option });
 crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
 
@@ -125,8 +127,7 @@ impl Revisions {
         }
     }
 
-    #[must_use]
-    pub fn refused_number(&self) -> Option<u64> {
+    fn refused_number(&self) -> Option<u64> {
         self.refused.as_ref().map(|it| it.number)
     }
 

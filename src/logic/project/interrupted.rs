@@ -8,6 +8,7 @@ use skep_model::service::Service;
 use skep_model::update_labels::UpdateLabels;
 
 use super::Project;
+use crate::data::Catalog;
 
 impl<'a> Project<'a> {
     pub(super) fn stopped_by_backup(&self) -> impl Iterator<Item = &'a Service> {
@@ -31,15 +32,22 @@ impl<'a> Project<'a> {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
-            _ if let Some(refusal) = &revisions.refused => {
-                remedy = "send a newer revision, or correct or remove that folder and run";
-                let (number, folder) = (refusal.number, self.describe_folder(refusal));
-                let cause = if revisions.current.is_some_and(|it| it.number == number) {
-                    format!("{folder} differs from revision {number}, and shows no higher number")
-                } else {
-                    format!("revision {number} was refused before any change, from {folder}")
-                };
+            // A newer revision from elsewhere would not make this folder an older one.
+            (.., Some(current))
+                if let Some(refusal) = &revisions.refused
+                    && refusal.number == current.number =>
+            {
+                remedy = "undo the change, or put a newer revision there. If you remove that \
+                          folder instead, name a good one in";
+                let (number, folder) = (refusal.number, describe_folder(self.catalog, refusal));
+                let cause =
+                    format!("{folder} differs from revision {number}, and shows no higher number");
                 (cause, " --retry")
+            }
+            _ if let Some(refusal) = &revisions.refused => {
+                remedy = "fix the cause, or send a newer one. If you remove that folder instead, \
+                          name a good one in";
+                (describe_refusal(self.catalog, refusal), " --retry")
             }
             (_, Some(failed), _) => (format!("revision {} has failed", failed.number), " --retry"),
             (.., Some(current)) if revisions.lacks_files && revisions.attempt.is_none() => {
@@ -52,11 +60,6 @@ impl<'a> Project<'a> {
         let restore = if has_standby { " --restore-data" } else { "" };
         let command = format!("skep compose update --from DIR{restore}{flag}");
         Some(Problem::new(cause).run(remedy, command))
-    }
-
-    fn describe_folder(&self, refusal: &Refusal) -> String {
-        let node = refusal.node.parse().map(|id| self.catalog.node_name(id));
-        format!("{} on {}", argument(&refusal.directory), node.as_ref().unwrap_or(&refusal.node))
     }
 
     /// Names the services that `compose backup --stop` has not started again.
@@ -75,8 +78,22 @@ impl<'a> Project<'a> {
     }
 }
 
+fn describe_folder(catalog: &Catalog<'_>, refusal: &Refusal) -> String {
+    let node = refusal.node.parse().map(|id| catalog.node_name(id));
+    format!("{} on {}", argument(&refusal.directory), node.as_ref().unwrap_or(&refusal.node))
+}
+
+fn describe_refusal(catalog: &Catalog<'_>, refusal: &Refusal) -> String {
+    let folder = describe_folder(catalog, refusal);
+    format!("revision {} was refused before any change, from {folder}", refusal.number)
+}
+
 /// The problem of a project without services. While it has some, they report an unfinished update.
-pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<Problem> {
+pub(super) fn problem_while_down(
+    catalog: &Catalog<'_>,
+    name: &str,
+    record: &ProjectRecord,
+) -> Option<Problem> {
     let command = format!("skep compose -p {}", argument(name));
     if !record.restoring.is_empty() {
         return Some(
@@ -93,8 +110,8 @@ pub(super) fn problem_while_down(name: &str, record: &ProjectRecord) -> Option<P
                 .advise(" in its folder"),
         );
     }
-    if let Some(number) = record.history.revisions.refused_number() {
-        let problem = Problem::new(format!("revision {number} was refused before any change"));
+    if let Some(refusal) = &record.history.revisions.refused {
+        let problem = Problem::new(describe_refusal(catalog, refusal));
         let problem = problem.mention("fix the cause and run", "skep compose update --from DIR");
         return Some(problem.mention(", or give it up with", format!("{command} down")));
     }

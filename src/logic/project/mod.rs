@@ -310,6 +310,7 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
             stopped_by_backup: details.record(project.backup_problem().unwrap_or_default()),
             revision: project.record.history.revisions.summary(),
             revision_problem: details.record(project.revision_problem().unwrap_or_default()),
+            refusal: project.record.history.revisions.refused.clone(),
             details,
         };
         let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup, &notice.revision];
@@ -320,8 +321,9 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     for (name, record) in
         catalog.projects().iter().filter(|(name, _)| !deployed.contains(name.as_str()))
     {
-        if let Some(problem) = interrupted::problem_while_down(name, record) {
-            let mut notice = ProjectNotice { name: name.clone(), ..<_>::default() };
+        if let Some(problem) = interrupted::problem_while_down(catalog, name, record) {
+            let refusal = record.history.revisions.refused.clone();
+            let mut notice = ProjectNotice { name: name.clone(), refusal, ..<_>::default() };
             notice.problem = notice.details.record(problem);
             notices.push(notice);
         }

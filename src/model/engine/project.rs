@@ -4,7 +4,7 @@ use super::engine;
 use super::project_backup::SavedService;
 use crate::data_name::DataName;
 use crate::problem::Details;
-use crate::revision::{Revisions, RevisionsSwap};
+use crate::revision::{Refusal, Revisions, RevisionsSwap};
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
 pub const RESOURCE_KIND: &str = "project-files";
@@ -153,6 +153,7 @@ engine! {
             revision: String,
             /// A revision has failed, or the first one does not work yet.
             revision_problem: String,
+            refusal: Option<Refusal>,
             details: Details,
         }
     }

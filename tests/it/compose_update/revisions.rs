@@ -210,14 +210,15 @@ fn a_nightly_backup_restores_its_revision_on_a_site_that_has_a_newer_one() {
     for folder in [&first, &second] {
         folder.apply(&node, &[QUICK], 0, "runs revision");
         run_in(&nightly, "compose checkout --force -o . shop");
+        let warnings = run_in(&nightly, "compose backup ../backup");
+        let texts = ["WARNING: service", "lacks files"];
+        assert!(!texts.iter().any(|text| warnings.contains(text)), "{warnings}");
     }
-    assert!(!run_in(&nightly, "compose backup ../backup").contains("WARNING: service"));
     third.apply(&node, &[QUICK], 0, "runs revision 3");
 
     run_in(&first.0, "compose down");
     let warnings = run_in(&first.0, "compose restore --force ../backup");
-    assert!(warnings.contains(".env is not in the backup"), "{warnings}");
-    fs::remove_file(first.0.join(".env")).unwrap();
+    assert!(warnings.contains(".env is renamed"), "{warnings}");
     third.apply(&node, &[QUICK], 1, "project shop is down");
     run_in(&first.0, "compose up --wait");
     assert_eq!([revision(&node), exec(&node, "web", "echo $WORD")], ["2", "default"]);
@@ -337,6 +338,41 @@ fn a_change_without_a_new_number_fails_the_check() {
     assert_eq!(revision(&node), "2 (2 refused)");
     Folder::new(&node, 2, WEB).apply(&node, &[QUICK], 0, "Nothing to do");
     assert_eq!(revision(&node), "2");
+}
+
+#[test]
+fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
+    let node = Node::swarm();
+    node.load_busybox("app:latest");
+    let alarms = || {
+        let report = node.skep(&["check", "--cluster", "--strict"]).out;
+        Vec::from_iter(report.lines().filter(|it| it.contains("was refused")).map(str::to_owned))
+    };
+    let with_name = |number, services, line: &str| {
+        let folder = Folder::new(&node, number, services);
+        let path = folder.0.join("compose.yaml");
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("name: shop", line)).unwrap();
+        folder
+    };
+    let blog = with_name(1, WEB, "name: blog");
+    blog.apply(&node, &[QUICK], 0, "runs revision 1");
+    let old = Folder::new(&node, 4, WEB);
+    Folder::new(&node, 5, WEB).apply(&node, &[QUICK], 0, "runs revision 5");
+    let absent = "\n  web: {<<: *app, image: absent, pull_policy: never}";
+    for (line, project) in [("nme: shop", "shop"), ("name: shpo", "shpo")] {
+        let folder = with_name(6, absent, line);
+        folder.apply(&node, &[QUICK], 1, "");
+        let found = alarms();
+        let start = format!("project {project}: revision 6 was refused before any change, from ");
+        assert!(matches!(&found[..], [only] if only.contains(&start)), "{found:#?}");
+        // The folder turns out to be that of the other project.
+        fs::copy(blog.0.join("compose.yaml"), folder.0.join("compose.yaml")).unwrap();
+        folder.command(&node, &[QUICK]).output().unwrap();
+        assert_eq!(alarms(), [""; 0]);
+    }
+    with_name(6, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
+    old.apply(&node, &["--retry"], 0, "Nothing to do");
+    assert_eq!(alarms(), [""; 0]);
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

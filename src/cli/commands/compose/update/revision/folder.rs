@@ -45,6 +45,8 @@ pub(super) struct Folder {
     pub files: ProjectFiles,
     pub revision: Revision,
     pub directory: PathBuf,
+    /// The project was named with `-p`.
+    pub has_name_option: bool,
     compose_files: Vec<PathBuf>,
     /// The content of the files that `stack` was loaded from.
     contents: BTreeMap<PathBuf, Vec<u8>>,
@@ -70,7 +72,7 @@ impl Folder {
         };
         Self::load(directory.clone(), &options, client).inspect_err(|_| {
             let files = options.host.read.borrow();
-            refusal::record_invalid(client, &directory, options.name.as_deref(), &files);
+            report(refusal::record_invalid(client, &directory, options.name.as_deref(), &files));
         })
     }
 
@@ -97,6 +99,7 @@ impl Folder {
             files,
             revision,
             directory,
+            has_name_option: options.name.is_some(),
             compose_files: project.files,
             contents,
             image_files,

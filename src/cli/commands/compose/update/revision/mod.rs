@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use skep_model::engine::service::Service;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
-use skep_model::revision::{LEVEL, Refusal, Revisions};
+use skep_model::revision::{LEVEL, Revisions};
 
 use self::action::{Action, Journal, Situation, Verdict};
 use self::claim::{Claim, Owner};
@@ -68,7 +68,9 @@ pub(crate) fn apply_folder(
         return Err(plain(problem.run("see", "skep help upgrading")));
     }
     let _lock = lock(&folder.stack.name, ctx)?;
-    Run::new(args, &folder.stack.name, Some(&folder), ctx)?.finish(ctx)
+    let run = Run::new(args, &folder.stack.name, Some(&folder), ctx)?;
+    report(refusal::withdraw_misnamed(&ctx.client, &folder, &run.steps.claim.node));
+    run.finish(ctx)
 }
 
 /// Ends an unfinished revision for an update without a folder, which holds the lock.
@@ -204,27 +206,23 @@ impl<'a> Run<'a> {
     }
 
     /// Lets the cluster check report a change whose number was not raised. The report of a refusal
-    /// ends once its folder has nothing new, or after `--retry` with the current files.
+    /// ends once its folder has nothing new, or after `--retry` with any such folder.
     fn update_refusal(&self, verdict: Verdict, revisions: &Revisions, ctx: &Context) {
         let Steps { args, project, folder, ref claim, .. } = self.steps;
         let Some((folder, current)) = folder.zip(revisions.current) else { return };
         // A copy that only adds the archives, or that is incomplete, is no change.
         let is_changed = || folder.revision.checksum != current.checksum && folder.verify().is_ok();
-        let is_withdrawn = |refused: &Refusal| match verdict {
-            Verdict::Current if args.retry => true,
-            Verdict::Current | Verdict::Older { .. } => {
-                refused.node == claim.node
-                    && refused.directory == folder.directory.to_string_lossy()
-            }
-            _ => false,
-        };
+        let has_nothing_new = matches!(verdict, Verdict::Current | Verdict::Older { .. });
         match &revisions.refused {
             None if verdict == Verdict::Conflict && is_changed() => {
-                refusal::record(&ctx.client, folder);
+                refusal::record(&ctx.client, project, &refusal::of_folder(folder, &claim.node));
             }
-            Some(refused) if is_withdrawn(refused) => refusal::edit(&ctx.client, project, &|it| {
-                it.refused.take_if(|it| it == refused);
-            }),
+            Some(refused)
+                if has_nothing_new
+                    && (args.retry || refusal::is_of_folder(refused, folder, &claim.node)) =>
+            {
+                refusal::withdraw(&ctx.client, project, refused);
+            }
             _ => {}
         }
     }

@@ -3,9 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_model::engine::service::Service;
-use skep_model::label;
+use skep_base::collections::BTreeMap;
+use skep_model::engine::diagnosis::Membership;
+use skep_model::engine::project::ProjectNotice;
 use skep_model::revision::{LEVEL, Refusal, Revisions};
 
 use super::folder::Folder;
@@ -14,69 +14,101 @@ use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, report};
 
-/// Records a folder that does not load, if `files` still show its project or its number. `name` is
+/// Records a folder that does not load, if `files` still show its project or its number. `option` is
 /// the value of `-p`.
 pub(super) fn record_invalid(
     client: &Client,
     directory: &Path,
-    name: Option<&str>,
+    option: Option<&str>,
     files: &BTreeMap<PathBuf, Vec<u8>>,
-) {
+) -> Result<(), CliError> {
     let own = files.iter().filter(|(path, _)| path.starts_with(directory));
     let texts = Vec::from_iter(own.map(|(_, bytes)| String::from_utf8_lossy(bytes)));
     let number = texts.iter().find_map(|text| scan_number(text));
     // A config may have a line `name:` too.
     let mut named = texts.iter().filter(|text| number.is_none() || scan_number(text).is_some());
     let from_variable = texts.iter().find_map(|text| scan_name(text, "COMPOSE_PROJECT_NAME="));
-    let name = name.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
-    if name.is_none() && number.is_none() || !feature_level(client).is_ok_and(|it| it >= LEVEL) {
-        return;
+    let name = option.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
+    if !feature_level(client).is_ok_and(|level| level >= LEVEL) {
+        return Ok(());
     }
-    report(projects_for(client, name).and_then(|projects| {
-        let node = client.brief_info()?.swarm.node_id;
-        for project in projects {
-            edit(client, &project, &|revisions| {
-                // Without both lines, only a project that has revisions can be meant.
-                let current = revisions.current.map(|it| it.number);
-                let number = number.filter(|_| name.is_some() || current.is_some()).or(current);
-                if let Some(number) = number {
-                    revisions.add_refused(new_refusal(number, &node, directory));
-                }
-            });
+    let found = match (name, number) {
+        (Some(name), Some(number)) => Some((name.to_owned(), number)),
+        (Some(name), None) => current_number(client, name)?.map(|it| (name.to_owned(), it)),
+        (None, Some(number)) => guess_project(client, number)?.map(|it| (it, number)),
+        (None, None) => None,
+    };
+    let Some((project, number)) = found else { return Ok(()) };
+    let node = client.brief_info()?.swarm.node_id;
+    let directory = directory.to_string_lossy().into_owned();
+    let refusal = Refusal { number, node, directory, has_name_option: option.is_some() };
+    record(client, &project, &refusal);
+    Ok(())
+}
+
+fn current_number(client: &Client, project: &str) -> Result<Option<u64>, CliError> {
+    Ok(ProjectClient::new(client, project, &[]).revisions()?.current.map(|it| it.number))
+}
+
+fn notices(client: &Client) -> Result<Vec<ProjectNotice>, CliError> {
+    Ok(client.get::<Membership>("/skep/check")?.projects)
+}
+
+/// The project whose revision `number` follows most closely. A wrong guess still names the right
+/// folder, and ends with [`withdraw_misnamed`].
+fn guess_project(client: &Client, number: u64) -> Result<Option<String>, CliError> {
+    let mut candidates = Vec::new();
+    for notice in notices(client)?.into_iter().filter(|notice| !notice.revision.is_empty()) {
+        let current = current_number(client, &notice.name)?.filter(|it| *it <= number);
+        candidates.extend(current.map(|current| (current, notice.name)));
+    }
+    Ok(candidates.into_iter().max().map(|(_, name)| name))
+}
+
+/// Ends the reports that this folder has caused under another name, now that its own is known.
+pub(super) fn withdraw_misnamed(
+    client: &Client,
+    folder: &Folder,
+    node: &str,
+) -> Result<(), CliError> {
+    if folder.has_name_option {
+        return Ok(());
+    }
+    for notice in notices(client)?.iter().filter(|notice| notice.name != folder.stack.name) {
+        if let Some(refusal) = &notice.refusal
+            && !refusal.has_name_option
+            && is_of_folder(refusal, folder, node)
+        {
+            withdraw(client, &notice.name, refusal);
         }
-        Ok(())
-    }));
-}
-
-/// A folder without a name may be meant for any deployed project.
-fn projects_for(client: &Client, name: Option<&str>) -> Result<BTreeSet<String>, CliError> {
-    if let Some(name) = name {
-        return Ok([name.to_owned()].into());
     }
-    let services: Vec<Service> = client.get("/services")?;
-    let names = services.iter().filter_map(|service| label::STACK.get(&service.spec.labels));
-    Ok(names.map(str::to_owned).collect())
-}
-
-/// Records a refused folder that loads.
-pub(super) fn record(client: &Client, folder: &Folder) {
-    report(client.brief_info().map(|info| {
-        let refusal = of_folder(folder, &info.swarm.node_id);
-        edit(client, &folder.stack.name, &|revisions| revisions.add_refused(refusal.clone()));
-    }));
+    Ok(())
 }
 
 pub(super) fn of_folder(folder: &Folder, node: &str) -> Refusal {
-    new_refusal(folder.revision.number, node, &folder.directory)
+    Refusal {
+        number: folder.revision.number,
+        node: node.to_owned(),
+        directory: folder.directory.to_string_lossy().into_owned(),
+        has_name_option: folder.has_name_option,
+    }
 }
 
-fn new_refusal(number: u64, node: &str, directory: &Path) -> Refusal {
-    Refusal { number, node: node.to_owned(), directory: directory.to_string_lossy().into_owned() }
+pub(super) fn is_of_folder(refusal: &Refusal, folder: &Folder, node: &str) -> bool {
+    refusal.node == node && refusal.directory == folder.directory.to_string_lossy()
+}
+
+pub(super) fn record(client: &Client, project: &str, refusal: &Refusal) {
+    edit(client, project, &|revisions| revisions.add_refused(refusal.clone()));
+}
+
+pub(super) fn withdraw(client: &Client, project: &str, refusal: &Refusal) {
+    edit(client, project, &|revisions| drop(revisions.refused.take_if(|it| it == refusal)));
 }
 
 /// Changes the record, unless an attempt or a concurrent write is under way. The next run then does
 /// it. A failure is only reported, because the caller has an error of its own.
-pub(super) fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) {
+fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) {
     let record = ProjectClient::new(client, project, &[]);
     let swap = |old: Revisions| -> Result<(), CliError> {
         let mut new = old.clone();

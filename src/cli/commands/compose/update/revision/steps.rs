@@ -65,7 +65,11 @@ impl Steps<'_> {
         };
         if let Some(folder) = folder.filter(|_| action != Action::Complete) {
             folder.verify().inspect_err(|_| {
-                refusal::record(&ctx.client, folder);
+                refusal::record(
+                    &ctx.client,
+                    self.project,
+                    &refusal::of_folder(folder, &self.claim.node),
+                );
             })?;
             project_files::check_not_restoring(self.project, &self.claim.record.state()?, "")?;
         }
