@@ -14,7 +14,7 @@ use skep_logic::manager::Manager;
 use skep_logic::node::Node;
 use skep_model::data_name::DataName;
 use skep_model::node::Availability;
-use skep_model::service::OnDisconnect;
+use skep_model::service::{OnDisconnect, UpdateState};
 use skep_model::task::{Task, TaskState};
 use skep_raft::io::Payload;
 
@@ -323,7 +323,18 @@ impl World {
         let node = task.node.and_then(|node| store.node(node));
         store.service(task.service).zip(node).is_some_and(|(service, node)| {
             let is_active = node.spec.availability != Availability::Drain && !service.spec.stopped;
-            is_active && satisfies_constraints(service, node) && !task.is_outdated(service)
+            // A start-first update may have replaced the task before its rollback.
+            let is_rolled_back = service.spec_version > self.reference.forked_at
+                && service.update_status.as_ref().is_some_and(|it| {
+                    matches!(
+                        it.state,
+                        UpdateState::RollbackStarted | UpdateState::RollbackCompleted
+                    )
+                });
+            is_active
+                && !is_rolled_back
+                && satisfies_constraints(service, node)
+                && !task.is_outdated(service)
         })
     }
 
