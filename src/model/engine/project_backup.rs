@@ -65,6 +65,8 @@ engine! {
             /// The read-only binds in the archive of the folder, relative to the folder. Release
             /// 0.9.0 wrote none.
             configuration: Vec<String>,
+            /// The `x-skep.revision` of the saved files, or 0.
+            revision: u64,
         }
     }
 
@@ -128,6 +130,13 @@ impl SavedData {
 }
 
 impl Manifest {
+    /// Whether both backups have revisions, and this one a newer one. A file that it lacks was then
+    /// removed on purpose.
+    #[must_use]
+    pub const fn has_newer_revision_than(&self, previous: &Self) -> bool {
+        0 < previous.revision && previous.revision < self.revision
+    }
+
     #[must_use]
     pub fn encode(&self) -> String {
         let unsealed = Self { checksum: NO_CHECKSUM.to_owned(), format: FORMAT, ..self.clone() };

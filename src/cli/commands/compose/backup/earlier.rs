@@ -26,7 +26,6 @@ use super::failed;
 use super::folder::BackupFolder;
 use crate::client::Client;
 use crate::commands::compose::stale_files::implicit_names;
-use crate::deploy::revision;
 use crate::error::CliError;
 
 /// An archive of the folder that the new backup takes over from the previous one.
@@ -66,7 +65,7 @@ impl EarlierFolder {
             Vec::from_iter(data.filter(|path| !folder.starts_with(path)).map(Path::to_owned));
         ignored.extend(content.skipped.iter().cloned());
         // A checkout has set these aside, if a newer revision lacks them.
-        if revision::number_of(file).is_some() {
+        if new.has_newer_revision_than(previous) {
             ignored.extend(implicit_names(&new.options, &[]).iter().map(|name| folder.join(name)));
         }
         let inspect = |archive: &Archive, source: String| {

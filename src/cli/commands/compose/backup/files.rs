@@ -330,7 +330,7 @@ impl Staged {
             self.replaced =
                 existing.filter(|it| !it.ends_with(STAGING) && !backup.starts_with(it)).collect();
         }
-        // A revision consists of exactly its own files. Another project may need the user's `.env`.
+        // A revision consists of exactly its own files. Without one, the project may need the user's `.env`.
         if file.and_then(revision::number_of).is_some() {
             self.replaced.extend(self.foreign_files(&manifest.options));
         }

@@ -223,6 +223,7 @@ impl Plan {
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
             differences: differences.iter().map(Problem::to_string).collect(),
+            revision: revision::number_of(&whole_file).unwrap_or_default(),
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
@@ -244,18 +245,13 @@ impl Plan {
 }
 
 /// The present paths of the files that the last deploy has read, and of the file's bind sources.
-/// `.env` always counts, because a deploy succeeds without it, unless a revision has removed it.
 fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<DataName> {
     let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
         let path = Path::new(&it.path);
         file.directory.join(path.strip_prefix(&last_deploy.directory).unwrap_or(path))
     });
     let binds = bind_sources(file).map(|source| file.resolve(source));
-    deployed
-        .chain(binds)
-        .chain(revision::number_of(file).is_none().then(|| file.directory.join(".env")))
-        .map(|path| DataName::from_path(&path))
-        .collect()
+    deployed.chain(binds).map(|path| DataName::from_path(&path)).collect()
 }
 
 /// The number of a group that has no data yet.
