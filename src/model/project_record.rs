@@ -244,7 +244,7 @@ mod tests {
                     number: 10,
                     node: "m".to_owned(),
                     directory: "/d".to_owned(),
-                    has_name_option: true,
+                    is_project_guessed: true,
                 }),
             },
         };

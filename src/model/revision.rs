@@ -72,8 +72,15 @@ pub struct Refusal {
     pub node: String,
     /// The folder on that node.
     pub directory: String,
-    /// The project was named with `-p`. Otherwise the folder's files name it, perhaps by a typo.
-    pub has_name_option: bool,
+    /// The folder has no readable name, so it may belong to another project.
+    pub is_project_guessed: bool,
+}
+
+impl Refusal {
+    #[must_use]
+    pub fn has_folder_of(&self, other: &Self) -> bool {
+        self.node == other.node && self.directory == other.directory
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +106,7 @@ pub struct RevisionsSwap {
 
 crate::json_keys!(@reflect Revision { number, checksum, archives });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
-crate::json_keys!(@reflect Refusal { number, node, directory, has_name_option });
+crate::json_keys!(@reflect Refusal { number, node, directory, is_project_guessed });
 crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
 
@@ -117,10 +124,11 @@ impl Revisions {
         self.failed.iter().any(|failed| revision.is_copy_of(*failed))
     }
 
-    /// Keeps the first refusal of the highest number, so that the timers of several managers do not
-    /// replace each other's. Ignores a folder that is older than the project.
+    /// Keeps the first folder with the highest number, so that the timers of several managers do not
+    /// replace each other's refusals. Ignores a folder that is older than the project.
     pub fn add_refused(&mut self, refusal: Refusal) {
-        let reported = self.failed.last().map(|it| it.number).max(self.refused_number());
+        let other = self.refused.as_ref().filter(|it| !it.has_folder_of(&refusal));
+        let reported = self.failed.last().map(|it| it.number).max(other.map(|it| it.number));
         let current = self.current.map(|it| it.number);
         if reported < Some(refusal.number) && current <= Some(refusal.number) {
             self.refused = Some(refusal);
@@ -201,8 +209,10 @@ mod tests {
         revisions.add_refused(refusal(3));
         assert_eq!(revisions.summary(), "2 (3 failed)");
         revisions.add_refused(refusal(44));
-        revisions.add_refused(refusal(4));
+        revisions.add_refused(Refusal { node: "other".to_owned(), ..refusal(4) });
         assert_eq!(revisions.summary(), "2 (44 refused)");
+        revisions.add_refused(refusal(4));
+        assert_eq!(revisions.summary(), "2 (4 refused)");
         revisions.set_current(revision(4));
         assert_eq!(revisions.summary(), "4");
     }

@@ -32,7 +32,7 @@ impl<'a> Project<'a> {
             (Some(first), ..) => {
                 (format!("revision {} does not work yet", first.revision.number), "")
             }
-            // A newer revision from elsewhere would not make this folder an older one.
+            // If its number is unreadable, a newer revision from elsewhere does not end this alarm.
             (.., Some(current))
                 if let Some(refusal) = &revisions.refused
                     && refusal.number == current.number =>
@@ -40,8 +40,9 @@ impl<'a> Project<'a> {
                 remedy = "undo the change, or put a newer revision there. If you remove that \
                           folder instead, name a good one in";
                 let (number, folder) = (refusal.number, describe_folder(self.catalog, refusal));
-                let cause =
-                    format!("{folder} differs from revision {number}, and shows no higher number");
+                let cause = format!(
+                    "{folder} differs from revision {number}, and has no readable higher number"
+                );
                 (cause, " --retry")
             }
             _ if let Some(refusal) = &revisions.refused => {

@@ -359,6 +359,12 @@ fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
     let old = Folder::new(&node, 4, WEB);
     Folder::new(&node, 5, WEB).apply(&node, &[QUICK], 0, "runs revision 5");
     let absent = "\n  web: {<<: *app, image: absent, pull_policy: never}";
+    let apply_blog_from = |folder: &Folder| {
+        for name in ["compose.yaml", "config", "secret"] {
+            fs::copy(blog.0.join(name), folder.0.join(name)).unwrap();
+        }
+        folder.apply(&node, &[QUICK], 0, "Nothing to do");
+    };
     for (line, project) in [("nme: shop", "shop"), ("name: shpo", "shpo")] {
         let folder = with_name(6, absent, line);
         folder.apply(&node, &[QUICK], 1, "");
@@ -366,13 +372,38 @@ fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
         let start = format!("project {project}: revision 6 was refused before any change, from ");
         assert!(matches!(&found[..], [only] if only.contains(&start)), "{found:#?}");
         // The folder turns out to be that of the other project.
-        fs::copy(blog.0.join("compose.yaml"), folder.0.join("compose.yaml")).unwrap();
-        folder.command(&node, &[QUICK]).output().unwrap();
+        apply_blog_from(&folder);
         assert_eq!(alarms(), [""; 0]);
     }
     with_name(6, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
+    with_name(7, absent, "name: shpo").apply(&node, &[QUICK], 1, "no node has the image");
     old.apply(&node, &["--retry"], 0, "Nothing to do");
     assert_eq!(alarms(), [""; 0]);
+    with_name(2, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
+    assert_eq!(alarms(), [""; 0], "the folder is an outdated one of shop");
+
+    let shared = Folder::new(&node, 6, absent);
+    shared.apply(&node, &[QUICK], 1, "no node has the image");
+    apply_blog_from(&shared);
+    assert_eq!(alarms().len(), 1, "one path serves both projects");
+}
+
+#[test]
+fn a_backup_is_kept_if_its_revision_has_lost_its_variables() {
+    let node = Node::swarm();
+    let folder = Folder::new(&node, 1, WEB).with_image(&node, 1);
+    let run = |line: &str| {
+        let mut command = node.command(SKEP);
+        command.current_dir(&folder.0).args(line.split(' ')).stdin(Stdio::null());
+        CommandOutput::from_output(command.output().unwrap())
+    };
+    fs::write(folder.0.join(".env"), "WORD=needed").unwrap();
+    folder.apply(&node, &[QUICK], 0, "runs revision 1");
+    assert_eq!(run("compose backup ../backup").code, 0);
+    fs::remove_file(folder.0.join(".env")).unwrap();
+    assert_eq!(run("compose up --wait").code, 0);
+    let output = run("compose backup ../backup");
+    assert!(output.code == 1 && output.err.contains(".env, which is missing now"), "{output:?}");
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

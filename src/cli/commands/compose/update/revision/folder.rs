@@ -45,8 +45,6 @@ pub(super) struct Folder {
     pub files: ProjectFiles,
     pub revision: Revision,
     pub directory: PathBuf,
-    /// The project was named with `-p`.
-    pub has_name_option: bool,
     compose_files: Vec<PathBuf>,
     /// The content of the files that `stack` was loaded from.
     contents: BTreeMap<PathBuf, Vec<u8>>,
@@ -99,7 +97,6 @@ impl Folder {
             files,
             revision,
             directory,
-            has_name_option: options.name.is_some(),
             compose_files: project.files,
             contents,
             image_files,

@@ -69,7 +69,7 @@ pub(crate) fn apply_folder(
     }
     let _lock = lock(&folder.stack.name, ctx)?;
     let run = Run::new(args, &folder.stack.name, Some(&folder), ctx)?;
-    report(refusal::withdraw_misnamed(&ctx.client, &folder, &run.steps.claim.node));
+    report(refusal::withdraw_misnamed(&ctx.client, &folder, &run.steps.claim.node, args.retry));
     run.finish(ctx)
 }
 
@@ -212,14 +212,16 @@ impl<'a> Run<'a> {
         let Some((folder, current)) = folder.zip(revisions.current) else { return };
         // A copy that only adds the archives, or that is incomplete, is no change.
         let is_changed = || folder.revision.checksum != current.checksum && folder.verify().is_ok();
-        let has_nothing_new = matches!(verdict, Verdict::Current | Verdict::Older { .. });
-        match &revisions.refused {
-            None if verdict == Verdict::Conflict && is_changed() => {
-                refusal::record(&ctx.client, project, &refusal::of_folder(folder, &claim.node));
+        let own = refusal::of_folder(folder, &claim.node);
+        let refused = revisions.refused.as_ref();
+        let can_replace = refused.is_none_or(|it| *it != own && it.has_folder_of(&own));
+        match verdict {
+            Verdict::Conflict if can_replace && is_changed() => {
+                refusal::record(&ctx.client, project, &own);
             }
-            Some(refused)
-                if has_nothing_new
-                    && (args.retry || refusal::is_of_folder(refused, folder, &claim.node)) =>
+            Verdict::Current | Verdict::Older { .. }
+                if let Some(refused) = refused
+                    && (args.retry || refused.has_folder_of(&own)) =>
             {
                 refusal::withdraw(&ctx.client, project, refused);
             }

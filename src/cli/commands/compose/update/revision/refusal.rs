@@ -14,12 +14,11 @@ use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, report};
 
-/// Records a folder that does not load, if `files` still show its project or its number. `option` is
-/// the value of `-p`.
+/// Records a folder that does not load, if `files` still show its project or its number.
 pub(super) fn record_invalid(
     client: &Client,
     directory: &Path,
-    option: Option<&str>,
+    name_option: Option<&str>,
     files: &BTreeMap<PathBuf, Vec<u8>>,
 ) -> Result<(), CliError> {
     let own = files.iter().filter(|(path, _)| path.starts_with(directory));
@@ -28,20 +27,23 @@ pub(super) fn record_invalid(
     // A config may have a line `name:` too.
     let mut named = texts.iter().filter(|text| number.is_none() || scan_number(text).is_some());
     let from_variable = texts.iter().find_map(|text| scan_name(text, "COMPOSE_PROJECT_NAME="));
-    let name = option.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
+    let name =
+        name_option.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
     if !feature_level(client).is_ok_and(|level| level >= LEVEL) {
         return Ok(());
     }
     let found = match (name, number) {
         (Some(name), Some(number)) => Some((name.to_owned(), number)),
         (Some(name), None) => current_number(client, name)?.map(|it| (name.to_owned(), it)),
-        (None, Some(number)) => guess_project(client, number)?.map(|it| (it, number)),
+        (None, Some(number)) => {
+            guess_project(client, number, &texts.join("\n"))?.map(|it| (it, number))
+        }
         (None, None) => None,
     };
     let Some((project, number)) = found else { return Ok(()) };
     let node = client.brief_info()?.swarm.node_id;
     let directory = directory.to_string_lossy().into_owned();
-    let refusal = Refusal { number, node, directory, has_name_option: option.is_some() };
+    let refusal = Refusal { number, node, directory, is_project_guessed: name.is_none() };
     record(client, &project, &refusal);
     Ok(())
 }
@@ -54,30 +56,33 @@ fn notices(client: &Client) -> Result<Vec<ProjectNotice>, CliError> {
     Ok(client.get::<Membership>("/skep/check")?.projects)
 }
 
-/// The project whose revision `number` follows most closely. A wrong guess still names the right
-/// folder, and ends with [`withdraw_misnamed`].
-fn guess_project(client: &Client, number: u64) -> Result<Option<String>, CliError> {
+/// Prefers a project that `text` mentions, and then the one with the closest revision. A wrong guess
+/// still names the right folder, and ends with [`withdraw_misnamed`].
+fn guess_project(client: &Client, number: u64, text: &str) -> Result<Option<String>, CliError> {
     let mut candidates = Vec::new();
-    for notice in notices(client)?.into_iter().filter(|notice| !notice.revision.is_empty()) {
-        let current = current_number(client, &notice.name)?.filter(|it| *it <= number);
-        candidates.extend(current.map(|current| (current, notice.name)));
+    for ProjectNotice { name, .. } in notices(client)? {
+        if let Some(current) = current_number(client, &name)? {
+            let is_mentioned = text.split_whitespace().any(|word| word == name);
+            candidates.push((!is_mentioned, current.abs_diff(number), name));
+        }
     }
-    Ok(candidates.into_iter().max().map(|(_, name)| name))
+    Ok(candidates.into_iter().min().map(|(.., name)| name))
 }
 
-/// Ends the reports that this folder has caused under another name, now that its own is known.
+/// Withdraws the refusals that `folder` has caused under a guessed or mistyped name, now that its own
+/// is known. With `is_retry`, it withdraws those of any folder, which may no longer exist.
 pub(super) fn withdraw_misnamed(
     client: &Client,
     folder: &Folder,
     node: &str,
+    is_retry: bool,
 ) -> Result<(), CliError> {
-    if folder.has_name_option {
-        return Ok(());
-    }
+    let own = of_folder(folder, node);
     for notice in notices(client)?.iter().filter(|notice| notice.name != folder.stack.name) {
+        // One path may serve several projects in turn, so a project that exists keeps its refusal.
         if let Some(refusal) = &notice.refusal
-            && !refusal.has_name_option
-            && is_of_folder(refusal, folder, node)
+            && (is_retry || refusal.has_folder_of(&own))
+            && (refusal.is_project_guessed || current_number(client, &notice.name)?.is_none())
         {
             withdraw(client, &notice.name, refusal);
         }
@@ -90,12 +95,8 @@ pub(super) fn of_folder(folder: &Folder, node: &str) -> Refusal {
         number: folder.revision.number,
         node: node.to_owned(),
         directory: folder.directory.to_string_lossy().into_owned(),
-        has_name_option: folder.has_name_option,
+        is_project_guessed: false,
     }
-}
-
-pub(super) fn is_of_folder(refusal: &Refusal, folder: &Folder, node: &str) -> bool {
-    refusal.node == node && refusal.directory == folder.directory.to_string_lossy()
 }
 
 pub(super) fn record(client: &Client, project: &str, refusal: &Refusal) {

@@ -103,7 +103,7 @@ impl Steps<'_> {
     }
 
     /// Ends an attempt that has changed no service.
-    fn withdraw(
+    fn refuse(
         &self,
         error: CliError,
         refused: &Folder,
@@ -131,7 +131,7 @@ impl Steps<'_> {
         let options = DeployOptions { files: Some(folder.files.clone()), ..self.options() };
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
+            .map_err(|error| self.refuse(error, folder, seen, before, ctx))?;
         let stack = folder.stack_for(&tags, &before.services, &ctx.client);
         let mut has_written = false;
         let deployed = stack.and_then(|stack| {
@@ -142,7 +142,7 @@ impl Steps<'_> {
         });
         match deployed {
             Err(error) if !has_written => {
-                return Err(self.withdraw(error, folder, seen, before, ctx));
+                return Err(self.refuse(error, folder, seen, before, ctx));
             }
             result => result?,
         }
@@ -178,7 +178,7 @@ impl Steps<'_> {
         ctx.print_line(&format!("Applying revision {}", folder.revision.number))?;
         let tags = folder
             .load_images(ctx)
-            .map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
+            .map_err(|error| self.refuse(error, folder, seen, before, ctx))?;
         let prepared = self.plan(folder, &tags, before, ctx).and_then(|(plan, changes)| {
             let mut updater =
                 Updater::new(self.args, self.project, before, changes, ctx.for_progress())?;
@@ -186,7 +186,7 @@ impl Steps<'_> {
             Ok((plan, updater.prepare()?, updater))
         });
         let (mut plan, mut monitor, mut updater) =
-            prepared.map_err(|error| self.withdraw(error, folder, seen, before, ctx))?;
+            prepared.map_err(|error| self.refuse(error, folder, seen, before, ctx))?;
         let fence = || self.claim.check().map(drop);
         updater.fence = &fence;
         let result = self.create_objects(&mut plan, &mut updater.changes, ctx);
