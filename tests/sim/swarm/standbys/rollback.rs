@@ -29,16 +29,20 @@ impl World {
         self.standbys.switchovers.rolled_back.contains(&step)
     }
 
-    /// Refuses the member at this position in one of four switchovers. Without the old holder
-    /// there is no way back, so the user then repairs the disk. Any publication can fail briefly.
+    /// Refuses the member at this position in one of four switchovers. There is no way back
+    /// without the old holder, or once the user has forced the promotion with `--allow-damaged`, so
+    /// the user then repairs the disk. Any publication can fail briefly.
     pub(super) fn check_destination(
         &mut self,
         operation: &Operation,
         position: usize,
     ) -> Result<(), Failure> {
+        let is_forced =
+            |it: &Standby| it.id == operation.id && it.promotion == PromotionKind::Damaged;
         let is_broken = self.standbys.switchovers.publishing.contains_key(&operation.step)
             && operation.step % 8 == position as u64
-            && self.reference.store.node(operation.holder).is_some();
+            && self.reference.store.node(operation.holder).is_some()
+            && !self.reference.store.standbys().iter().any(is_forced);
         let fails_briefly = self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 6);
         require(!is_broken && !fails_briefly, operation.standby, "the disk does not take the files")
     }
