@@ -193,8 +193,8 @@ impl ReferenceState {
             match effect {
                 Effect::Put(Stored::Task(task)) => {
                     // A merge may add the task of a lost entry, whose ID the store has since used
-                    // on another node and removed. It may also replace a task that no node has been
-                    // told of with the node's own record, which is still Ready.
+                    // on another node and removed. It may also overwrite an unassigned task with the
+                    // version that a node reports, whose desired state is still Ready.
                     let is_new = before.task(task.id).is_none_or(|old| {
                         let is_merged = old.spec_version != task.spec_version;
                         is_merged && !old.is_assigned() && old.desired == TaskState::Running
