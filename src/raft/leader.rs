@@ -107,7 +107,11 @@ impl Raft {
         leader.transfer = leader.transfer.filter(|transfer| now < transfer.until);
         leader.drop_unused_snapshot(now, election_max);
         if self.has_lost_quorum(now) {
-            return self.become_follower(now, self.term, None, out);
+            self.become_follower(now, self.term, None, out);
+            // The margin has just passed, and the followers wait for this member's pre-vote.
+            let margin = self.delays.links.margin(now);
+            self.election_at = self.election_at.map(|at| Time(at.0 - margin.0));
+            return;
         }
         self.transfer_if_disk_stalled(now);
         self.drop_removed_peers(now, out);
