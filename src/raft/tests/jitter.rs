@@ -66,6 +66,15 @@ fn jitter_delays_check_quorum_but_not_the_end_of_the_confirmation() {
 }
 
 #[test]
+fn a_leader_that_has_lost_its_quorum_campaigns_without_the_margin() {
+    let mut cluster = idle_cluster();
+    run(&mut cluster, "tick 1,advance 2000,settle,tick 1,settle");
+    run(&mut cluster, "advance 8400,tick 1,lose");
+    assert_eq!(cluster.leaders(), [0; 0]);
+    assert!((500..=800).contains(&election_timeout_millis(&mut cluster, 1)));
+}
+
+#[test]
 fn only_a_prompt_response_confirms_a_leader_again() {
     let mut cluster = idle_cluster();
     run(&mut cluster, "tick 1,deliver,advance 2000,deliver");
