@@ -246,6 +246,7 @@ mod tests {
                     directory: "/d".to_owned(),
                     is_project_guessed: true,
                 }),
+                is_edited: true,
             },
         };
         let record = ProjectRecord { history, ..ProjectRecord::default() };

@@ -94,6 +94,8 @@ pub struct Revisions {
     /// The files and the standbys of the current revision are not stored yet. That needs its folder.
     pub lacks_files: bool,
     pub refused: Option<Refusal>,
+    /// `compose up` has deployed other files under the current number.
+    pub is_edited: bool,
 }
 
 /// Replaces `old` by `new`, and fails if the record has anything else.
@@ -107,11 +109,14 @@ pub struct RevisionsSwap {
 crate::json_keys!(@reflect Revision { number, checksum, archives });
 crate::json_keys!(@reflect Attempt { revision, phase, node, created });
 crate::json_keys!(@reflect Refusal { number, node, directory, is_project_guessed });
-crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused });
+crate::json_keys!(@reflect Revisions { current, failed, attempt, lacks_files, refused, is_edited });
 crate::json_keys!(@reflect RevisionsSwap { old, new });
 
 impl Revisions {
     pub fn set_current(&mut self, revision: Revision) {
+        let same_number = self.current.filter(|it| it.number == revision.number);
+        self.is_edited =
+            same_number.is_some_and(|it| self.is_edited || it.checksum != revision.checksum);
         // The refused number may have been a typo. Otherwise the next run records it again.
         if self.current.replace(revision) != Some(revision) {
             self.refused = None;

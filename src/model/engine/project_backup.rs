@@ -13,7 +13,7 @@
 
 use super::decode::read;
 use super::engine;
-use super::project::LeftOut;
+use super::project::{LeftOut, ProjectState};
 use super::task::Platform;
 use crate::data_name::DataName;
 use crate::image::reference::Reference;
@@ -130,11 +130,12 @@ impl SavedData {
 }
 
 impl Manifest {
-    /// Whether both backups have revisions, and this one a newer one. A file that it lacks was then
-    /// removed on purpose.
+    /// Whether both backups have revisions, and this one a newer one that nobody has edited since. A
+    /// file that it lacks was then removed on purpose.
     #[must_use]
-    pub const fn has_newer_revision_than(&self, previous: &Self) -> bool {
-        0 < previous.revision && previous.revision < self.revision
+    pub fn has_newer_revision_than(&self, previous: &Self, state: &ProjectState) -> bool {
+        let is_edited = state.revisions.as_ref().is_some_and(|it| it.is_edited);
+        0 < previous.revision && previous.revision < self.revision && !is_edited
     }
 
     #[must_use]

@@ -376,6 +376,8 @@ fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
         assert_eq!(alarms(), [""; 0]);
     }
     with_name(6, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
+    blog.apply(&node, &["--retry"], 0, "Nothing to do");
+    assert_eq!(alarms().len(), 1, "the retry was for another project");
     with_name(7, absent, "name: shpo").apply(&node, &[QUICK], 1, "no node has the image");
     old.apply(&node, &["--retry"], 0, "Nothing to do");
     assert_eq!(alarms(), [""; 0]);
@@ -397,13 +399,33 @@ fn a_backup_is_kept_if_its_revision_has_lost_its_variables() {
         command.current_dir(&folder.0).args(line.split(' ')).stdin(Stdio::null());
         CommandOutput::from_output(command.output().unwrap())
     };
-    fs::write(folder.0.join(".env"), "WORD=needed").unwrap();
+    let (variables, file) = (folder.0.join(".env"), folder.0.join("compose.yaml"));
+    let apply_next = |number: u32| {
+        let [old, new] = [number - 1, number].map(|it| format!("revision: {it}"));
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace(&old, &new)).unwrap();
+        folder.apply(&node, &[QUICK], 0, &format!("runs revision {number}"));
+    };
+    let lose_variables = || {
+        fs::remove_file(&variables).unwrap();
+        assert_eq!(run("compose up --wait").code, 0);
+        let output = run("compose backup ../backup");
+        assert!(output.code == 1 && output.err.contains(".env, which is missing"), "{output:?}");
+    };
+    fs::write(&variables, "WORD=needed").unwrap();
     folder.apply(&node, &[QUICK], 0, "runs revision 1");
     assert_eq!(run("compose backup ../backup").code, 0);
-    fs::remove_file(folder.0.join(".env")).unwrap();
-    assert_eq!(run("compose up --wait").code, 0);
-    let output = run("compose backup ../backup");
-    assert!(output.code == 1 && output.err.contains(".env, which is missing now"), "{output:?}");
+    lose_variables();
+    // The backup is older than the revision that loses the file.
+    fs::write(&variables, "WORD=needed").unwrap();
+    apply_next(2);
+    lose_variables();
+
+    apply_next(3);
+    for is_named in [true, false] {
+        let output = run("compose backup ../backup");
+        assert_eq!(output.code, 0, "{output:?}");
+        assert_eq!(output.err.contains(".env, which the previous one had"), is_named, "{output:?}");
+    }
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

@@ -80,7 +80,7 @@ impl ArchivedCopy {
     }
 
     /// The total length of the files.
-    fn bytes(&self) -> Option<u64> {
+    pub(super) fn bytes(&self) -> Option<u64> {
         let mut bytes = 0_u64;
         let listed = for_each_file(File::open(&self.archive).ok()?, &mut |path, entry| {
             if path.starts_with(&self.inner) {

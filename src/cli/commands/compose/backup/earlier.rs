@@ -65,7 +65,7 @@ impl EarlierFolder {
             Vec::from_iter(data.filter(|path| !folder.starts_with(path)).map(Path::to_owned));
         ignored.extend(content.skipped.iter().cloned());
         // A checkout has set these aside, if a newer revision lacks them.
-        if new.has_newer_revision_than(previous) {
+        if new.has_newer_revision_than(previous, state) {
             ignored.extend(implicit_names(&new.options, &[]).iter().map(|name| folder.join(name)));
         }
         let inspect = |archive: &Archive, source: String| {

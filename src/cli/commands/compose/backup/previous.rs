@@ -146,6 +146,7 @@ impl Previous {
         dropped
             .chain(self.excluded_from_folder(content))
             .chain(&removed)
+            .chain(&self.removed_variables(file))
             .map(|name| {
                 Problem::new(format!(
                     "the backup drops {}, which the previous one had",
@@ -154,6 +155,14 @@ impl Previous {
                 .about(name)
             })
             .collect()
+    }
+
+    /// The `.env` of the previous backup, if it is gone or empty now.
+    fn removed_variables(&self, file: &Project) -> Option<DataName> {
+        let path = file.directory.join(".env");
+        let name = DataName::from_path(&path);
+        let is_removed = !path.metadata().is_ok_and(|it| it.len() > 0);
+        (is_removed && self.find(&name)?.bytes()? > 0).then_some(name)
     }
 
     /// The read-only binds that had files in the archive of the folder, and are gone from it.
@@ -204,7 +213,7 @@ impl Previous {
         let mut names = BTreeSet::from_iter(claimed.chain(read_files));
         // A deploy succeeds without `.env`, so only a newer revision shows that it is not needed.
         let variables = DataName::from_path(&Path::new(&new.folder).join(".env"));
-        names.extend((!new.has_newer_revision_than(&self.manifest)).then_some(&variables));
+        names.extend((!new.has_newer_revision_than(&self.manifest, state)).then_some(&variables));
         names.extend(self.data.iter().map(|saved| &saved.name).filter(|name| content.saves(name)));
         let mut problems = Vec::new();
         for name in names.into_iter().filter(|name| !content.leaves_out(name)) {

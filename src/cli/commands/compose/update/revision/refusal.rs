@@ -70,7 +70,8 @@ fn guess_project(client: &Client, number: u64, text: &str) -> Result<Option<Stri
 }
 
 /// Withdraws the refusals that `folder` has caused under a guessed or mistyped name, now that its own
-/// is known. With `is_retry`, it withdraws those of any folder, which may no longer exist.
+/// is known. With `is_retry`, it withdraws all those under a name without a revision, because their
+/// folders may no longer exist.
 pub(super) fn withdraw_misnamed(
     client: &Client,
     folder: &Folder,
@@ -79,10 +80,11 @@ pub(super) fn withdraw_misnamed(
 ) -> Result<(), CliError> {
     let own = of_folder(folder, node);
     for notice in notices(client)?.iter().filter(|notice| notice.name != folder.stack.name) {
+        let Some(refusal) = &notice.refusal else { continue };
+        let is_own = refusal.has_folder_of(&own);
         // One path may serve several projects in turn, so a project that exists keeps its refusal.
-        if let Some(refusal) = &notice.refusal
-            && (is_retry || refusal.has_folder_of(&own))
-            && (refusal.is_project_guessed || current_number(client, &notice.name)?.is_none())
+        if (is_own && refusal.is_project_guessed)
+            || ((is_own || is_retry) && current_number(client, &notice.name)?.is_none())
         {
             withdraw(client, &notice.name, refusal);
         }
