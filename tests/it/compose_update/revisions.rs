@@ -101,6 +101,12 @@ fn task_id(node: &Node, service: &str) -> String {
 
 const WEB: &str = "\n  web: {<<: *app, configs: [config], secrets: [secret]}";
 
+fn run_in(node: &Node, folder: &Path, line: &str) -> CommandOutput {
+    let mut command = node.command(SKEP);
+    command.current_dir(folder).args(line.split(' ')).stdin(Stdio::null());
+    CommandOutput::from_output(command.output().unwrap())
+}
+
 #[test]
 fn a_failed_revision_is_undone_as_a_whole_and_not_tried_again() {
     let node = Node::swarm();
@@ -174,11 +180,7 @@ fn a_backup_refuses_the_folder_of_an_older_or_failed_revision() {
     let bad =
         Folder::new(&node, 3, &format!("{WEB}\n  new: {{<<: *app, command: sh -c 'exit 3'}}"));
     bad.apply(&node, &[PATIENT], 1, "revision 3 has failed");
-    let run_in = |folder: &PathBuf, line: &str| {
-        let mut command = node.command(SKEP);
-        command.current_dir(folder).args(line.split(' ')).stdin(Stdio::null());
-        CommandOutput::from_output(command.output().unwrap())
-    };
+    let run_in = |folder: &Path, line: &str| run_in(&node, folder, line);
     for folder in [old, bad] {
         let refusal = run_in(&folder.0, "compose backup ../backup");
         assert!(refusal.code == 1 && refusal.err.contains("project shop runs 2"), "{refusal:?}");
@@ -195,9 +197,7 @@ fn a_backup_refuses_the_folder_of_an_older_or_failed_revision() {
 fn a_nightly_backup_restores_its_revision_on_a_site_that_has_a_newer_one() {
     let node = Node::swarm();
     let run_in = |folder: &Path, line: &str| {
-        let mut command = node.command(SKEP);
-        command.current_dir(folder).args(line.split(' ')).stdin(Stdio::null());
-        let output = CommandOutput::from_output(command.output().unwrap());
+        let output = run_in(&node, folder, line);
         assert_eq!(output.code, 0, "{line}: {output:?}");
         output.err
     };
@@ -393,16 +393,16 @@ fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
 #[test]
 fn a_backup_is_kept_if_its_revision_has_lost_its_variables() {
     let node = Node::swarm();
-    let folder = Folder::new(&node, 1, WEB).with_image(&node, 1);
-    let run = |line: &str| {
-        let mut command = node.command(SKEP);
-        command.current_dir(&folder.0).args(line.split(' ')).stdin(Stdio::null());
-        CommandOutput::from_output(command.output().unwrap())
-    };
-    let (variables, file) = (folder.0.join(".env"), folder.0.join("compose.yaml"));
+    node.load_busybox("app:latest");
+    let folder = Folder::new(&node, 1, WEB);
+    let run = |line: &str| run_in(&node, &folder.0, line);
+    let variables = folder.0.join(".env");
+    // No file keeps its modification time, as after a checkout.
     let apply_next = |number: u32| {
-        let [old, new] = [number - 1, number].map(|it| format!("revision: {it}"));
-        fs::write(&file, fs::read_to_string(&file).unwrap().replace(&old, &new)).unwrap();
+        let next = Folder::new(&node, number, WEB);
+        for name in ["compose.yaml", "config", "secret"] {
+            fs::copy(next.0.join(name), folder.0.join(name)).unwrap();
+        }
         folder.apply(&node, &[QUICK], 0, &format!("runs revision {number}"));
     };
     let lose_variables = || {
@@ -426,6 +426,30 @@ fn a_backup_is_kept_if_its_revision_has_lost_its_variables() {
         assert_eq!(output.code, 0, "{output:?}");
         assert_eq!(output.err.contains(".env, which the previous one had"), is_named, "{output:?}");
     }
+}
+
+#[test]
+fn the_variables_of_an_earlier_folder_stay_in_the_backup() {
+    let node = Node::swarm();
+    node.load_busybox("app:latest");
+    let [first, second, third] = [1, 2, 3].map(|number| Folder::new(&node, number, WEB));
+    let assert_kept = |folder: &Folder| {
+        let output = run_in(&node, &folder.0, "compose backup ../backup");
+        assert!(output.code == 0 && output.err.contains("such as .env"), "{output:?}");
+    };
+    for folder in [&first, &second] {
+        fs::write(folder.0.join(".env"), "WORD=needed").unwrap();
+    }
+    first.apply(&node, &[QUICK], 0, "runs revision 1");
+    assert_eq!(run_in(&node, &first.0, "compose backup ../backup").code, 0);
+    second.apply(&node, &[QUICK], 0, "runs revision 2");
+    fs::remove_file(second.0.join(".env")).unwrap();
+    assert_eq!(run_in(&node, &second.0, "compose up --wait").code, 0);
+    assert_kept(&second);
+    third.apply(&node, &[QUICK], 0, "runs revision 3");
+    assert_kept(&third);
+    fs::write(third.0.join(".env"), "").unwrap();
+    assert_kept(&third);
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

@@ -10,7 +10,7 @@
 //! A restore unpacks a kept archive into a subdirectory, so that no outdated override or `.env` file
 //! changes the project.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -64,23 +64,26 @@ impl EarlierFolder {
         let mut ignored =
             Vec::from_iter(data.filter(|path| !folder.starts_with(path)).map(Path::to_owned));
         ignored.extend(content.skipped.iter().cloned());
-        // A checkout has set these aside, if a newer revision lacks them.
-        if new.has_newer_revision_than(previous, state) {
-            ignored.extend(implicit_names(&new.options, &[]).iter().map(|name| folder.join(name)));
-        }
-        let inspect = |archive: &Archive, source: String| {
+        let inspect = |archive: &Archive, source: String, ignored: &[PathBuf]| {
             let path = backup.path_of(archive);
-            let missing = find_missing(&path, folder, &source, &ignored)?;
+            let missing = find_missing(&path, folder, &source, ignored)?;
             let (bytes, is_last) = (archive.bytes, archive.file == previous.files.file);
             (missing.count > 0).then_some(Self { source, path, bytes, is_last, missing })
         };
         let kept = previous.data.iter().filter(|saved| saved.is_earlier_folder);
-        let mut found =
-            Vec::from_iter(kept.filter_map(|saved| inspect(&saved.archive, saved.source.clone())));
+        let kept = kept.filter_map(|saved| inspect(&saved.archive, saved.source.clone(), &ignored));
+        let mut found = Vec::from_iter(kept);
         if !(previous.is_folder_data && content.is_folder_data) {
             let time = previous.created.replace(|it: char| !it.is_ascii_alphanumeric(), "");
-            let last = inspect(&previous.files, format!("./folder-{time}"));
             let is_copy = !previous.folder_id.is_empty() && previous.folder_id != new.folder_id;
+            if new.has_newer_revision_than(previous, state) {
+                // A checkout has set these aside.
+                ignored.extend(implicit_names(&new.options, &[]).iter().map(|it| folder.join(it)));
+            } else if !is_copy {
+                // Its loss is an accident, for which the backup refuses.
+                ignored.push(folder.join(".env"));
+            }
+            let last = inspect(&previous.files, format!("./folder-{time}"), &ignored);
             found.extend(last.filter(|earlier| is_copy || !earlier.missing.is_same_folder));
         }
         // A damaged archive would make every later backup unusable.
@@ -155,7 +158,10 @@ fn find_missing(
         if ignored.iter().any(|outer| path.starts_with(outer)) {
             return;
         }
-        if let Ok(found) = path.symlink_metadata() {
+        // An empty `.env` does not replace the saved one.
+        let is_emptied = |found: &Metadata| found.len() == 0 && entry.size > 0;
+        let found = path.symlink_metadata().ok();
+        if let Some(found) = found.filter(|it| !(path.ends_with(".env") && is_emptied(it))) {
             let (seconds, nanoseconds) = entry.mtime;
             missing.is_same_folder |=
                 found.mtime() == seconds && found.mtime_nsec() == i64::from(nanoseconds);
