@@ -4,5 +4,5 @@ pub mod schema;
 pub mod wire;
 
 /// The highest feature level that this release supports ([`schema`]).
-/// Levels up to 12 are released and frozen: an addition needs a higher one.
-pub const FEATURE_LEVEL: u32 = 13;
+/// Levels up to 13 are released and frozen: an addition needs a higher one.
+pub const FEATURE_LEVEL: u32 = 14;

@@ -9,8 +9,8 @@ set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../../lib/nodes.sh"
 
-# Releases 0.1.0, 0.6.0, 0.7.0, 0.8.0 and 0.9.0.
-[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa b6769bc4 cd6e2b3c
+# Releases 0.1.0, 0.6.0, 0.7.0, 0.8.0, 0.9.0 and 0.10.0.
+[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa b6769bc4 cd6e2b3c 8d3888f2
 
 need_packages git:git strip:binutils nginx:nginx-light
 need_skep debug
