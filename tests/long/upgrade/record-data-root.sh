@@ -168,6 +168,43 @@ wiki() { on 1 compose -f "$project/wiki/compose.yaml" "$@"; }
 wiki up -d
 wiki exec -T web /busybox sh -c "echo 'article of $version' >/pages/index.html"
 
+# usage: write_revision PROJECT NUMBER PORT COMMAND
+write_revision() {
+  mkdir -p "$project/$1"
+  echo "REVISION=revision $2 of $version" >"$project/$1/.env"
+  cat >"$project/$1/compose.yaml" <<COMPOSE
+name: $1
+x-skep: {revision: $2}
+services:
+  app:
+    image: site:1
+    pull_policy: never
+    restart: always
+    command: $4
+    environment: {REVISION: "\${REVISION}"}
+    ports: ["$3:80"]
+    volumes: ["sales:/pages", "/run/busybox:/busybox:ro"]
+volumes:
+  sales:
+COMPOSE
+}
+
+# A revision is applied from the network namespace of its node.   usage: apply_revision PROJECT SECONDS
+apply_revision() {
+  (SKEP_HOST=unix://$node/exec/skep.sock exec_on 1 "$SKEP" compose update --from "$project/$1" --monitor "$2")
+}
+
+# `kiosk` runs its second revision. That of `till` is unfinished, because it fails and has data.
+for entry in kiosk:8087 till:8088; do
+  write_revision "${entry%:*}" 1 "${entry#*:}" '/busybox sh /serve'
+  apply_revision "${entry%:*}" 1
+  on 1 exec "${entry%:*}_app" /busybox sh -c "echo 'sales of $version' >/pages/index.html"
+done
+write_revision kiosk 2 8087 '/busybox sh /serve'
+apply_revision kiosk 1
+write_revision till 2 8088 '/busybox false'
+assert_refused "unfinished" apply_revision till 60
+
 on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
 swarm_ready 2
 on 2 image load -i "$node/image.tar"
@@ -204,6 +241,10 @@ record() { api_of 1 "$1" | jq --arg path "$1" "{(\$path): ($2)}"; }
   record "/containers/$(shop ps --all --quiet worker)/json" '{Id, Name, State: (.State | {Status, ExitCode})}'
   record /services/wiki_web '{ID, Spec}'
   record '/skep/project?name=wiki' '{Folders: (.Folders | map({Path, Checksum})), Standby: (.Standby | {IsWanted, IDs, Covered})}'
+  for name in kiosk till; do
+    record "/services/${name}_app" '{ID, Spec}'
+    record "/skep/project?name=$name" '{Revisions}'
+  done
   record /secrets/password .
   record /networks/back 'del(.Containers, .Peers)'
   record /volumes/pages 'del(.Mountpoint)'
