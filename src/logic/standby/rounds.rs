@@ -54,11 +54,18 @@ pub(super) struct Rounds {
     /// The start and the plan of the running round.
     running: Option<(Time, Copied)>,
     update_since: Option<Time>,
+    /// A job has completed since the start of the last round.
+    is_requested: bool,
 }
 
 impl Rounds {
     pub(super) fn new(now: Time) -> Self {
         Self { copied_at: now, ..Self::default() }
+    }
+
+    /// Starts a round as soon as none is running.
+    pub(super) const fn request(&mut self) {
+        self.is_requested = true;
     }
 
     /// The actions that are due while tasks run.
@@ -72,7 +79,8 @@ impl Rounds {
             return vec![self.begin(record, &plan.wanted, Reason::Interval, cx)];
         }
         let is_update = has_update(&record.copied.images, &plan.wanted.images);
-        let is_urgent = self.failures == 0 && (is_update || record.copied.data != plan.wanted.data);
+        let has_new_data = record.copied.data != plan.wanted.data;
+        let is_urgent = self.failures == 0 && (is_update || has_new_data || self.is_requested);
         if !is_urgent
             && self.slices.due().is_some_and(|due| cx.is_due(due))
             && let Some(length) = self.slices.begin(cx.now.mono, self.due)
@@ -95,6 +103,7 @@ impl Rounds {
         cx: &Context<'_>,
     ) -> Action {
         self.running = Some((cx.now.mono, wanted.clone()));
+        self.is_requested = false;
         // Without tasks, a pause delays nothing.
         let max_pause = if record.phase.blocks_tasks() || self.at_shutdown.is_pending() {
             Round::UNLIMITED_PAUSE

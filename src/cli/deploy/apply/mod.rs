@@ -8,6 +8,7 @@ pub(crate) mod hooks;
 pub(crate) mod project_files;
 pub(crate) mod replacement;
 pub(crate) mod rollout;
+pub(crate) mod round;
 pub(super) mod standbys;
 pub(crate) mod stop;
 pub(crate) mod volumes;
@@ -46,6 +47,7 @@ pub(super) fn apply(
     if let Some(current) = options.revision {
         revision::record_deploy(&ctx.client, &plan.stack, current)?;
     }
+    let may_have_standby = plan.standby_names.is_some() && !options.lacks_standby;
     // An unchanged project without a standby needs no update of its record.
     plan.standby_names
         .take_if(|names| names.is_empty() && options.lacks_standby && plan.unchanged.is_some());
@@ -67,7 +69,10 @@ pub(super) fn apply(
     // Another node's tag would otherwise undo the change at the next deploy from there.
     let moved = plan.services.iter().filter(|it| it.moves_tag && rollout.is_ok());
     move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
-    let standbys = standbys::apply(&plan, options.no_start, ctx);
+    let mut standbys = standbys::apply(&plan, options.no_start, ctx);
+    if may_have_standby && round::is_needed(&plan) {
+        standbys = standbys.and_then(|()| round::update_standbys(&plan.stack, ctx, observer));
+    }
     if let (Err(_), Err(error)) = (&rollout, &standbys) {
         ctx.warn(&error.problem())?;
     }

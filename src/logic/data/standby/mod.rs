@@ -2,6 +2,7 @@
 //! [coordinator](crate::standby) derives its work from them.
 
 pub(crate) mod candidates;
+mod jobs;
 pub mod lease;
 pub(crate) mod plan;
 pub mod request;

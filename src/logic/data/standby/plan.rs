@@ -73,6 +73,8 @@ pub(crate) struct Plan {
     pub(crate) can_roll_back: bool,
     /// An unfinished revision may still return to one of this standby's restore points.
     pub(crate) has_needed_point: bool,
+    /// Rises whenever a job completes that may have changed the data.
+    pub(crate) last_job_completion: u64,
 }
 
 impl Plan {
@@ -118,6 +120,7 @@ impl Plan {
                 .any(|service| store.tasks_of_service(service.id).any(|task| task.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
             has_needed_point: store.services().any(|it| needs_restore_point(it, record)),
+            last_job_completion: super::jobs::last_completion(store, &services),
             is_reported: damage.is_none(),
             can_roll_back: super::rollback::is_possible(catalog, record),
             is_only_missing: source.is_none()

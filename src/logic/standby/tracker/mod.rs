@@ -128,6 +128,9 @@ impl Tracker {
         if is_new_holder || is_new_step || record.settings != self.record.settings {
             self.rounds.due = now;
         }
+        if plan.last_job_completion > self.plan.last_job_completion {
+            self.rounds.request();
+        }
         if record.node != self.record.node {
             self.images = Images::default();
         }

@@ -1,32 +1,25 @@
 //! Finds the data that an update may change, creates restore points of it, and restores them.
 
-use std::time::Instant;
-
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::data_name::DataName;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::standby::{RestorePoint, Standby};
 use skep_model::engine::state::StandbyState;
-use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
 use skep_model::update_labels::{PLAIN_ROUND_SUFFIX, RestorePoints};
 
-use super::change::edit_labels;
 use super::monitor::{is_interrupted, pause};
 use crate::args::standby::Restore;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, encode};
 use crate::commands::standby;
 use crate::context::Context;
+use crate::deploy::apply::round;
 use crate::deploy::plan;
 use crate::deploy::plan::services::ServicePlan;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::error::{CliError, plain, report};
-use crate::output::age::now_micros;
-
-/// Longer than the leader tries to create a restore point.
-const POINT_TIMEOUT_SECS: u64 = 150;
 
 /// Asks the manager for the data that each service can change, by the service's name.
 pub(super) fn written(
@@ -113,7 +106,7 @@ pub(super) fn with_points(
 
 /// Creates a restore point with all writes up to this call. Returns its time.
 pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<String, CliError> {
-    ctx.print_note(&describe("Creating a restore point of ", standby))?;
+    ctx.print_note(&round::describe("Creating a restore point of ", standby))?;
     let client = &ctx.client;
     let last = history(client, standby)?.last().map(|point| point.number);
     let points =
@@ -121,17 +114,8 @@ pub(super) fn create_point(standby: &Standby, ctx: &mut Context) -> Result<Strin
     let point = points
         .iter()
         .rfind(|point| Some(point.number) > last && point.reason == Reason::Update.as_str());
-    let point = point.ok_or_else(|| round_error("cannot create a restore point of ", standby))?;
+    let point = point.ok_or_else(|| round::error("cannot create a restore point of ", standby))?;
     Ok(point.time.clone())
-}
-
-fn describe(prefix: &str, standby: &Standby) -> Problem {
-    let data = Problem::new(DataName::join(&standby.data, ", ")).about_all(&standby.data);
-    data.single_line().prefixed(prefix)
-}
-
-fn round_error(prefix: &str, standby: &Standby) -> CliError {
-    plain(describe(prefix, standby).run("see", "skep volume standby ls"))
 }
 
 /// Fails while a matching group of the project's data is out of reach.
@@ -155,10 +139,10 @@ pub(super) fn update_standbys(
     let mut standbys = crate::client::standbys::fetch(&ctx.client)?;
     standbys.retain(matches);
     for standby in standbys.iter().filter(|it| it.can_copy && it.has_current_data()) {
-        ctx.print_note(&describe("Updating the standby of ", standby))?;
+        ctx.print_note(&round::describe("Updating the standby of ", standby))?;
         match run_round(&ctx.client, standby, PLAIN_ROUND_SUFFIX) {
             Ok(true) => {}
-            Ok(false) => report(Err(round_error("cannot update the standby of ", standby))),
+            Ok(false) => report(Err(round::error("cannot update the standby of ", standby))),
             Err(error) if is_interrupted() => return Err(error),
             Err(error) => report(Err(error)),
         }
@@ -166,37 +150,9 @@ pub(super) fn update_standbys(
     check_reachable(&ctx.client, project, &|name| standbys.iter().any(|it| it.covers(name)))
 }
 
-/// Returns whether a round has copied all writes up to this call. `suffix` ends the request's value.
+/// Runs a round, and fails after a signal.
 fn run_round(client: &Client, standby: &Standby, suffix: &str) -> Result<bool, CliError> {
-    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
-    let mut copies =
-        volumes.iter().chain(&binds).filter(|copy| copy.claimed && standby.covers(&copy.name));
-    let Some(service) = copies.find_map(|copy| copy.services.first()) else { return Ok(false) };
-    let (request, start) = (format!("{}{suffix}", now_micros()), Instant::now());
-    edit_labels(client, service, &|it| it.point_request = Some(request.clone()))?;
-    let is_copied = wait_for_round(client, &standby.id, &request, start);
-    edit_labels(client, service, &|it| it.point_request = None)?;
-    is_copied
-}
-
-fn wait_for_round(
-    client: &Client,
-    id: &str,
-    request: &str,
-    start: Instant,
-) -> Result<bool, CliError> {
-    while start.elapsed().as_secs() < POINT_TIMEOUT_SECS {
-        let is_handled =
-            |standby: &&Standby| standby.id == id && standby.point_requests.contains(request);
-        if let Some(standby) = crate::client::standbys::fetch(client)?.iter().find(is_handled) {
-            // The leader also ends a request by giving up.
-            return Ok(standby
-                .age
-                .is_some_and(|age| u128::from(age) <= start.elapsed().as_nanos()));
-        }
-        pause()?;
-    }
-    Ok(false)
+    round::run(client, standby, suffix, &mut || pause().map(|()| true))
 }
 
 /// Whether the standby's history still has its item of `points`.
