@@ -58,6 +58,8 @@ requests! {
     Join(request: JoinRequest) -> Role;
     Restore(request: Box<RestoreRequest>) -> NodeId;
     Store() -> Store;
+    /// The store that this manager has once it forces a new cluster, which commits its whole log.
+    StoreAtEndOfLog() -> Store;
     /// This node with its tasks, unless it has a session with a leader.
     Survivor() -> ReturningNode;
     ViewOf(store: Box<Store>) -> Arc<View>;

@@ -47,9 +47,6 @@ pub const DESTINATION_LEVEL: u32 = 13;
 /// The feature level from which a removal carries what the user has [`Observed`].
 pub const OBSERVED_LEVEL: u32 = 13;
 
-/// [`Settings::start_alone_after`] of a project's new standbys. It outlasts the boot of a router.
-pub const PROJECT_START_ALONE_AFTER: Span = Span::from_secs(300);
-
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
 
@@ -188,7 +185,8 @@ pub struct Settings {
     pub max_age: Option<Span>,
     pub max_pause: Span,
     pub history_bytes: u64,
-    /// How long a holder that is one of two managers waits for the other after its start.
+    /// How long a holder waits after its start for the other of two managers, or as the only manager
+    /// for the standby's node. `None` is forever.
     #[serde(with = "Since::<12>")]
     pub start_alone_after: Option<Span>,
 }
@@ -477,7 +475,7 @@ impl Settings {
                 self.start_alone_after,
                 seconds(10),
                 week,
-                "the wait for the other manager must be between 10s and 168h",
+                "the wait for the other node must be between 10s and 168h",
             ),
             (
                 Some(self.max_pause),

@@ -163,13 +163,12 @@ impl Mismatch {
                 .mention(". If it had driver options,", "skep volume create")
                 .advise(" it with them instead"),
             Self::Unconfirmed => Problem::new(format!(
-                "{name:?} has a standby that may have taken over, so {node} waits for a leader. \
-                 The only manager waits up to a minute, and one of two for the standby's \
-                 --start-alone-after, by default 5m in a project"
+                "{name:?} has a standby that may have taken over, so {node} waits for the other \
+                 nodes"
             ))
             .separated_by(". ")
-            .mention("If the other managers are lost, run", "skep takeover")
-            .advise(" on the remaining one"),
+            .mention("Switch them on. If they are lost, run", "skep takeover")
+            .advise(" on the remaining manager"),
             Self::Outdated => Problem::new(format!(
                 "{data} on {node} is not the copy that was last in use, and may be older"
             ))

@@ -2,6 +2,7 @@
 //!
 //! `tests/long/upgrade/record-data-root.sh` recorded them. Their keys belong to throwaway clusters.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -54,6 +55,16 @@ const BACKUP_0_9: &str = "tests/data/released/backup-0.9.0.skep";
 /// The folder that `compose backup` wrote for `wiki`. The project has a volume, a bind, an env file
 /// outside its folder and a local image.
 const PROJECT_BACKUP_0_9: &str = "tests/data/released/project-backup-0.9.0.tar.gz";
+
+/// Has the same, and two projects with revisions. `kiosk` runs its second one, and the second one of
+/// `till` is unfinished.
+const DATA_ROOT_0_10: &str = "tests/data/released/data-root-0.10.0.tar.gz";
+
+const STANDBY_ROOT_0_10: &str = "tests/data/released/standby-root-0.10.0.tar.gz";
+
+const BACKUP_0_10: &str = "tests/data/released/backup-0.10.0.skep";
+
+const PROJECT_BACKUP_0_10: &str = "tests/data/released/project-backup-0.10.0.tar.gz";
 
 fn extract(archive: &str, dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
@@ -230,6 +241,60 @@ fn a_cluster_of_0_9_keeps_its_standby_and_its_history() {
     });
 }
 
+#[test]
+fn a_cluster_of_0_10_keeps_its_standby_and_its_history() {
+    assert_standby_is_intact(DATA_ROOT_0_10, STANDBY_ROOT_0_10, |manager| {
+        assert_stack_is_intact(manager, "0.10.0", 21);
+        assert_eq!(stored_level::required(&manager.data_root()), 13, "a rollback is possible");
+    });
+}
+
+#[test]
+fn a_project_standby_of_0_10_stops_starting_alone_when_the_level_rises() {
+    with_cluster(DATA_ROOT_0_10, STANDBY_ROOT_0_10, |manager, _worker| {
+        let delays = || {
+            let delays =
+                manager.ok(&["volume", "standby", "ls", "--format", "{{.StartAloneAfter}}"]);
+            BTreeSet::from_iter(delays.lines().map(str::to_owned))
+        };
+        wait_for_current_standbys(manager);
+        assert_eq!(delays(), ["5m0s", "never"].map(str::to_owned).into());
+        manager.ok(&["upgrade", "--finalize"]);
+        assert_eq!(delays(), ["never".to_owned()].into());
+    });
+}
+
+#[test]
+fn an_applied_revision_of_0_10_stays_current() {
+    with_data_root(DATA_ROOT_0_10, |node| {
+        assert_revision_runs(&node, "kiosk", 8087, 2);
+        let tasks = || node.ok(&["service", "ps", "-q", "kiosk_app"]);
+        let before = tasks();
+        compose_in(&node, "/srv/project", "update --from /srv/project/kiosk");
+        assert_eq!(tasks(), before);
+    });
+}
+
+#[test]
+fn an_unfinished_revision_of_0_10_rolls_back() {
+    with_data_root(DATA_ROOT_0_10, |node| {
+        node.wait("the service web", || node.get("127.0.0.1:8080"));
+        let projects = node.ok(&["compose", "ls", "--all"]);
+        assert!(projects.contains("1 (2 unfinished)"), "{projects}");
+        compose_in(&node, "/srv/project", "-p till update --rollback --monitor 1");
+        assert_revision_runs(&node, "till", 8088, 1);
+    });
+}
+
+fn assert_revision_runs(node: &Node, project: &str, port: u16, number: u32) {
+    let page = node.wait(project, || node.get(&format!("127.0.0.1:{port}")));
+    assert_eq!(page, "sales of 0.10.0\n");
+    let service = format!("{project}_app");
+    node.wait_running(&service, 1);
+    let revision = node.ok(&["exec", &service, "/busybox", "sh", "-c", "echo $REVISION"]);
+    assert_eq!(revision, format!("revision {number} of 0.10.0"));
+}
+
 /// Runs `test` with a recorded manager and its worker.
 fn with_cluster(data_root: &str, standby_root: &str, test: impl FnOnce(&Node, &Node) + Send) {
     with_data_root(data_root, |manager| {
@@ -283,7 +348,7 @@ fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: 
 
 #[test]
 fn released_standbys_are_readable_without_their_manager() {
-    for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8, STANDBY_ROOT_0_9] {
+    for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8, STANDBY_ROOT_0_9, STANDBY_ROOT_0_10] {
         let node = Node::start_prepared(&[], |dir| extract(standby_root, dir));
         node.ok(&["volume", "restore", "--node", "self", "--into", "rescued", "kept_rows"]);
         assert_rows_of_day(&node, "rescued", 3);
@@ -293,10 +358,11 @@ fn released_standbys_are_readable_without_their_manager() {
 #[test]
 fn released_volume_archives_import() {
     let node = Node::start();
-    let archives: [(&str, &[u8]); 3] = [
+    let archives: [(&str, &[u8]); 4] = [
         ("rows7", include_bytes!("../data/released/volume-0.7.0.tar")),
         ("rows8", include_bytes!("../data/released/volume-0.8.0.tar")),
         ("rows9", include_bytes!("../data/released/volume-0.9.0.tar")),
+        ("rows10", include_bytes!("../data/released/volume-0.10.0.tar")),
     ];
     for (volume, archive) in archives {
         assert_eq!(node.skep_with_input(&["volume", "import", volume], archive).code, 0);
@@ -390,7 +456,7 @@ fn a_project_that_0_9_took_down_starts_its_recorded_image() {
 #[test]
 fn a_project_standby_of_0_9_covers_the_data_of_a_later_deploy() {
     with_cluster(DATA_ROOT_0_9, STANDBY_ROOT_0_9, |manager, _worker| {
-        assert_wiki_is_intact(manager);
+        assert_wiki_is_intact(manager, "0.9.0");
         wait_for_current_standbys(manager);
         let path = "/srv/project/wiki/compose.yaml";
         let file = fs::read_to_string(path).unwrap();
@@ -408,26 +474,35 @@ fn a_project_standby_of_0_9_covers_the_data_of_a_later_deploy() {
 
 #[test]
 fn a_project_backup_of_0_9_restores_and_starts_on_a_new_machine() {
-    with_data_root(PROJECT_BACKUP_0_9, |node| {
+    assert_project_backup_restores(PROJECT_BACKUP_0_9, "0.9.0");
+}
+
+#[test]
+fn a_project_backup_of_0_10_restores_and_starts_on_a_new_machine() {
+    assert_project_backup_restores(PROJECT_BACKUP_0_10, "0.10.0");
+}
+
+fn assert_project_backup_restores(backup: &str, version: &str) {
+    with_data_root(backup, |node| {
         node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
         let folder = "/srv/project/wiki";
         fs::create_dir_all(folder).unwrap();
         compose_in(&node, folder, "restore --force /srv/project-backup");
         compose_in(&node, folder, "up -d");
-        assert_wiki_is_intact(&node);
+        assert_wiki_is_intact(&node, version);
         let env_file = fs::read_to_string("/srv/project/wiki.env").unwrap();
-        assert_eq!(env_file, "TITLE=wiki of 0.9.0\n");
+        assert_eq!(env_file, format!("TITLE=wiki of {version}\n"));
     });
 }
 
 /// Checks the volume, the bind and the environment of the project `wiki`.
-fn assert_wiki_is_intact(node: &Node) {
+fn assert_wiki_is_intact(node: &Node, version: &str) {
     for (url, page) in [("127.0.0.1:8086", "article"), ("127.0.0.1:8086/uploads", "upload")] {
-        assert_eq!(node.wait(url, || node.get(url)), format!("{page} of 0.9.0\n"));
+        assert_eq!(node.wait(url, || node.get(url)), format!("{page} of {version}\n"));
     }
     node.wait_running("wiki_web", 1);
     let title = node.ok(&["exec", "wiki_web", "/busybox", "sh", "-c", "echo $TITLE"]);
-    assert_eq!(title, "wiki of 0.9.0");
+    assert_eq!(title, format!("wiki of {version}"));
 }
 
 #[test]
@@ -436,6 +511,7 @@ fn released_backups_restore_their_objects() {
     assert_backup_restores(BACKUP_0_7, DATA_ROOT_0_7);
     assert_backup_restores(BACKUP_0_8, DATA_ROOT_0_8);
     assert_backup_restores(BACKUP_0_9, DATA_ROOT_0_9);
+    assert_backup_restores(BACKUP_0_10, DATA_ROOT_0_10);
 }
 
 fn assert_backup_restores(backup: &str, data_root: &str) {

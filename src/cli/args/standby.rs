@@ -58,8 +58,8 @@ pub struct AddFlags {
     /// the node that keeps the copy (default: the one with the fewest standbys)
     #[argh(option, arg_name = "node")]
     pub node: Option<String>,
-    /// after a boot as one of two managers, start the services once the other has been missing
-    /// for this long (default 0: never; 5m for a project)
+    /// after a boot, start the services once the node that could have taken over has been missing
+    /// for this long; for one or two managers (default 0: never)
     #[argh(option, arg_name = "duration", from_str_fn(value::duration))]
     pub start_alone_after: Option<i64>,
 }

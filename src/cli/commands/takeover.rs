@@ -139,6 +139,14 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
             Machine { name: node_name, architecture: &promotion.node_architecture },
         ));
     }
+    lines.extend(plan.resumed.iter().map(|it| {
+        format!(
+            "{} continues from the files on this node. If {node} has taken over, these lack its \
+             writes: switch {node} on instead.",
+            DataName::join(&it.data, ", "),
+            node = it.standby_node_name
+        )
+    }));
     lines.extend(plan.stranded.iter().map(|it| {
         format!(
             "WARNING! {} has no usable standby, so {} waits for its node or an import: see 'skep help dead-node'.",

@@ -72,7 +72,7 @@ impl Backups<'_> {
     }
 
     fn plan_on_manager(self, local: NodeId) -> Result<TakeoverPlan, RequestError> {
-        let store = self.store()?;
+        let store = self.0.send_request(|reply_tx| Request::StoreAtEndOfLog { reply_tx })?;
         if store.cluster().is_none() {
             return Err(RequestError::Invalid(
                 Problem::new("this manager has not received the swarm's state yet")
@@ -95,11 +95,13 @@ impl Backups<'_> {
         let responding = voters
             .iter()
             .filter(|id| **id == local || presence.get(id) >= Some(&Presence::Manager));
-        let needs_quorum = voters.iter().any(|id| *id != local);
-        let plan = TakeoverPlan { needs_quorum, ..takeover::plan(&store, local, &presence) };
-        if (needs_quorum && responding.count() > voters.len() / 2)
+        let has_other_voters = voters.iter().any(|id| *id != local);
+        let mut plan = takeover::plan(&store, local, &presence);
+        // A sole manager waits for a standby's node after each start, until a new epoch excludes it.
+        plan.needs_quorum = has_other_voters || !plan.resumed.is_empty();
+        if (has_other_voters && responding.count() > voters.len() / 2)
             || presence.values().any(|it| *it == Presence::Leader)
-            || (!needs_quorum && plan.lost.is_empty() && plan.promotions.is_empty())
+            || (!has_other_voters && plan.lost.is_empty() && plan.promotions.is_empty())
         {
             return Err(RequestError::HasLeader);
         }

@@ -92,6 +92,10 @@ impl EventLoop {
                 request.fail(RequestError::AlreadySwarm)
             }
             Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
+            Request::StoreAtEndOfLog { reply_tx } => {
+                let whole = self.node.manager().and_then(Manager::store_at_end_of_log);
+                reply(&reply_tx, whole.map_or_else(|| store.cloned(), Ok))
+            }
             Request::ViewOf { store, reply_tx } => reply(&reply_tx, self.view_of(*store)),
             Request::Tokens { reply_tx } => {
                 reply(&reply_tx, store.and_then(|_| authority::tokens(trust)))

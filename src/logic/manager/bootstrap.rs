@@ -167,7 +167,7 @@ impl Manager {
         }
         let mut raft_outputs = Vec::new();
         let epoch = self.raft.epoch() + 1;
-        self.standby_deadline = None;
+        self.may_be_replaced = false;
         self.raft.force_new_cluster(now.mono, epoch, &mut raft_outputs);
         self.handle_raft_outputs(now, raft_outputs, out);
         self.step(now, Input::Tick, out);

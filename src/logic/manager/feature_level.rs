@@ -16,9 +16,9 @@ use skep_model::entry::{Change, Precondition};
 use skep_model::object::{Object, ObjectId};
 use skep_model::problem::Problem;
 
-use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::Output;
+use super::{Manager, migration};
 use crate::command::CommandError;
 use crate::command::Reply;
 
@@ -63,7 +63,7 @@ impl Manager {
             let cluster = Cluster { feature_level: to, ..cluster.as_ref().clone() };
             // If the write fails, the window starts again.
             self.leader.raise = None;
-            self.write_internal(now, vec![Change::Put(Object::Cluster(Box::new(cluster)))]);
+            self.write_internal(now, self.raise_changes(cluster));
         }
     }
 
@@ -81,7 +81,15 @@ impl Manager {
         let current = Precondition::Version(ObjectId::Cluster(old.id), old.meta.version);
         let feature_level = level.max(old.feature_level);
         let cluster = Cluster { feature_level, ..old.as_ref().clone() };
-        self.put(request, current, Object::Cluster(Box::new(cluster)))
+        self.write_request(request, vec![current], self.raise_changes(cluster))?;
+        Ok(None)
+    }
+
+    /// The entry that stores `cluster` with its higher level.
+    fn raise_changes(&self, cluster: Cluster) -> Vec<Change> {
+        let mut changes = migration::changes_for_level(&self.leader.planned, cluster.feature_level);
+        changes.push(Change::Put(Object::Cluster(Box::new(cluster))));
+        changes
     }
 
     /// The error for a change that needs a level above the cluster's.

@@ -28,6 +28,7 @@ pub mod io;
 mod maintenance;
 mod members;
 mod mesh;
+mod migration;
 mod networks;
 mod nodes;
 mod payloads;
@@ -127,8 +128,8 @@ pub struct Manager {
     /// The disk's last error message.
     last_disk_error: String,
     halted: bool,
-    /// The end of the wait in [`standby_wait`], unless that is over.
-    standby_deadline: Option<Time>,
+    /// The wait of [`standby_wait`] has not ended since this manager's start.
+    may_be_replaced: bool,
     /// A shorter wait before a manager is replaced.
     replace_after: Option<Span>,
     /// Outputs produced during recovery, emitted by the first step.
@@ -240,7 +241,7 @@ impl Manager {
         self.save_snapshot(out);
         self.complete_reads(out);
         if self.leadership == Leadership::Active {
-            self.await_standbys(now);
+            self.await_standbys();
             let term = self.raft.durable_term();
             let LeaderState { dispatch, mesh, reports, failover, .. } = &mut self.leader;
             // Send mesh updates first, so that a new task can resolve its peers when it starts.
@@ -335,11 +336,7 @@ impl Manager {
                 .map(|due| self.disk_backoff.map_or(due, |blocked| due.max(blocked.until)));
         }
         let evict = self.leader.failover.deadline();
-        let standbys = self.standby_deadline.filter(|_| self.is_leader());
-        [due, evict, standbys, self.bootstrap_retry_at(), self.raft.deadline()]
-            .into_iter()
-            .flatten()
-            .min()
+        [due, evict, self.bootstrap_retry_at(), self.raft.deadline()].into_iter().flatten().min()
     }
 
     /// Whether the cluster's first entry is committed.

@@ -154,7 +154,8 @@ impl Manager {
     }
 
     /// The store as it is if the whole log commits. `None` if an entry cannot be decoded.
-    pub(crate) fn store_at_end_of_log(&self) -> Option<Store> {
+    #[must_use]
+    pub fn store_at_end_of_log(&self) -> Option<Store> {
         let mut store = self.committed.clone();
         for Entry { index, payload, .. } in self.raft.entries_after(store.index()) {
             match payload {

@@ -109,7 +109,7 @@ impl Manager {
             last_disk_error: String::new(),
             halted: false,
             replace_after: None,
-            standby_deadline: Some(now.mono + super::standby_wait::STANDBY_WAIT_MAX),
+            may_be_replaced: true,
             leadership: Leadership::Follower,
             leader: LeaderState::default(),
             pending: Vec::new(),

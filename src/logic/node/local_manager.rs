@@ -190,10 +190,8 @@ impl LocalManager {
         let session = &cx.worker.session;
         let has_states = session.leader().is_some() && !session.node_states().is_empty();
         self.cold_start.observe(cx.now.mono, leader.is_some(), has_states);
-        if leader.is_some()
-            || cx.worker.queue.state().has_reached_leader()
-            || self.state.raft().is_retired()
-        {
+        let has_leader = leader.is_some() || cx.worker.queue.state().has_reached_leader();
+        if (has_leader && !self.state.awaits_standbys()) || self.state.raft().is_retired() {
             self.start_alone = None;
         } else {
             self.start_alone.get_or_insert_with(|| StartAlone::new(&self.state, cx)).poll(cx);

@@ -1,7 +1,8 @@
-//! Lets one of two managers use data with a standby after its start, although the other is missing.
+//! Lets a manager use data with a standby after its start, although the node that could confirm its
+//! claims is missing. That node is the other of two managers, or the standby's node for a sole manager.
 //!
-//! With two voters, every committed entry is in both logs. The end of this node's log therefore shows
-//! any promotion, except that of a takeover. The user has accepted that risk with
+//! With one or two voters, every committed entry is in this node's log. The end of that log therefore
+//! shows any promotion, except that of a takeover. The user has accepted that risk with
 //! [`Settings::start_alone_after`](skep_model::standby::Settings). The worker still holds each task
 //! that has a lease.
 
@@ -17,7 +18,7 @@ use crate::manager::Manager;
 /// How often the link is checked during the wait.
 const LINK_INTERVAL: Span = Span::from_secs(1);
 
-/// The wait of a manager that knows no leader, and whose worker has not reached one since its start.
+/// The wait of a manager whose claims have not been confirmed since its start.
 #[derive(Debug)]
 pub(super) struct StartAlone {
     /// The data that still waits, with its delay.
@@ -49,18 +50,16 @@ impl StartAlone {
         let due = self.waiting.extract_if(.., |(_, delay)| *delay <= self.time_with_link);
         let data = Vec::from_iter(due.map(|(name, _)| name));
         if !data.is_empty() {
-            log::warn!(
-                "the other manager is missing: assuming that it has not taken over {data:?}"
-            );
+            log::warn!("--start-alone-after has passed: assuming that nobody took over {data:?}");
             cx.out.push(Output::UseUnconfirmed(data));
         }
     }
 }
 
-/// The data on `local` whose standbys all allow a start without the other manager, and after how long.
+/// The data on `local` whose standbys all allow a start without the other node, and after how long.
 fn delays(manager: &Manager, local: NodeId) -> Option<Vec<(DataName, Span)>> {
     let voters = &manager.raft().members().voters;
-    if voters.len() != 2 || !voters.contains(&local) {
+    if voters.len() > 2 || !voters.contains(&local) {
         return None;
     }
     let store = manager.store_at_end_of_log()?;

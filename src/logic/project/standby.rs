@@ -12,7 +12,7 @@ use skep_model::engine::volume::DataStatus;
 use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::project_record::StandbyWish;
-use skep_model::standby::{PROJECT_START_ALONE_AFTER, Phase, Settings, Standby};
+use skep_model::standby::{Phase, Settings, Standby};
 
 use super::{Part, Project};
 use crate::data::standby::request::is_left_out;
@@ -158,9 +158,8 @@ impl<'a> Project<'a> {
             .about_all(&roots));
         }
         let first = self.parts.iter().find_map(|it| self.standbys_of(it).pop());
-        let new = Settings { start_alone_after: Some(PROJECT_START_ALONE_AFTER), ..<_>::default() };
-        let default =
-            StandbyWish { settings: first.map_or(new, |it| it.settings), ..<_>::default() };
+        let settings = first.map(|it| it.settings).unwrap_or_default();
+        let default = StandbyWish { settings, ..<_>::default() };
         let mut wish = self.record.standby.clone().unwrap_or(default);
         wish.settings = Settings::from(&flags.settings.or(&wish.settings.into()));
         wish.settings.check()?;

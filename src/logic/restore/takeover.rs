@@ -11,7 +11,7 @@ use skep_base::time::Wall;
 use skep_model::address::host_of;
 use skep_model::cluster::Cluster;
 use skep_model::data_name::DataName;
-use skep_model::engine::restore::{LostNode, Promotion, StrandedData, TakeoverPlan};
+use skep_model::engine::restore::{LostNode, Promotion, ResumedData, StrandedData, TakeoverPlan};
 use skep_model::node::{Node, NodeSpec, Role};
 use skep_model::object::{Meta, Object};
 use skep_model::problem::Problem;
@@ -21,7 +21,7 @@ use skep_model::status::Hold;
 use skep_model::volume::Claim;
 
 use super::merge::removed_nodes;
-use super::{ReturningNode, apply, merge, rebuild, resource_object, to_object};
+use super::{ReturningNode, apply, is_left_behind, merge, rebuild, resource_object, to_object};
 use crate::data::{Catalog, Group};
 use crate::restore_state::{hold_reason, latest_restore};
 use crate::store::Store;
@@ -119,6 +119,15 @@ fn release_holds(store: &Store, node: NodeId) -> Vec<Object> {
     released.map(|it| Object::Service(Box::new(it))).collect()
 }
 
+/// Whether a takeover on the standby's node could have promoted the copy without this store's
+/// knowledge. A node that this cluster has left behind does not count, because the user chose that.
+pub(crate) fn may_have_taken_over(store: &Store, standby: &Standby) -> bool {
+    standby.phase != Phase::Removing
+        && standby.copied.freshness != Freshness::Incomplete
+        && store.node(standby.node).is_some()
+        && !is_left_behind(store, standby.node)
+}
+
 /// Lists the lost nodes, and chooses one standby for each of their groups.
 #[must_use]
 pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>) -> TakeoverPlan {
@@ -131,6 +140,13 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
             standby.phase != Phase::Publishing && !claimed.contains(&standby.copied.holder);
         claimed.first().copied().filter(|_| has_moved).unwrap_or(standby.copied.holder)
     };
+    let resumed = candidates
+        .iter()
+        .filter(|it| holder(it) == local && is_lost(it.node) && may_have_taken_over(store, it));
+    let resumed = Vec::from_iter(resumed.map(|standby| ResumedData {
+        data: standby.copied.data.clone(),
+        standby_node_name: catalog.node_name(standby.node),
+    }));
     candidates.retain(|standby| {
         is_lost(holder(standby))
             && !is_lost(standby.node)
@@ -180,6 +196,7 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
     TakeoverPlan {
         lost: lost.collect(),
         promotions: promotions.collect(),
+        resumed,
         stranded: store.volumes().filter_map(stranded).collect(),
         ..TakeoverPlan::default()
     }

@@ -59,6 +59,15 @@ engine! {
             promotions: Vec<Promotion>,
             /// The data on lost nodes that no standby can replace.
             stranded: Vec<StrandedData>,
+            resumed: Vec<ResumedData>,
+        }
+    }
+
+    /// Data that continues from this node's files, although its standby is on a lost node.
+    ResumedData {
+        always {
+            data: Vec<DataName>,
+            standby_node_name: String,
         }
     }
 

@@ -19,11 +19,8 @@ declare -A steps=(
   [down]="up up pull_and_up edit prune reboot power_cut move_project backup rehearsal restore"
 )
 
-add_standby='skep compose standby add' start_alone_seconds=300
-if ! $uses_defaults; then
-  start_alone_seconds=15
-  add_standby+=" $interval_option --start-alone-after ${start_alone_seconds}s"
-fi
+add_standby='skep compose standby add'
+$uses_defaults || add_standby+=" $interval_option --start-alone-after 15s"
 
 print_compose_file() {
   cat <<YAML
@@ -144,12 +141,19 @@ step_local_stop() {
   if ((RANDOM % 2)); then step_start; else step_up; fi
 }
 
-# After a power cut, only the data's board boots.
+waits_for_other_board() { user 'skep compose ps' && [[ $output = *'may have taken over'* ]]; }
+
+# After a power cut, only the data's board boots. By default it waits for a takeover.
 step_other_board_stays_off() {
   bring_home
   cut_power 1 2
   start_node "$home"
-  WAIT_SECONDS=$((start_alone_seconds + 90)) check_service
+  if $uses_defaults; then
+    wait_for "the report of the waiting tasks" waits_for_other_board
+    ! fetch 8080 state || die "web runs although the other board may have taken over"
+    chore 'skep takeover --force'
+  fi
+  WAIT_SECONDS=105 check_service
   check_data
   switch_on_nodes $((3 - home))
 }

@@ -94,8 +94,9 @@ impl VolumeDisk {
 
     /// Whether a standby may have taken the claim while the daemon was down.
     pub(crate) fn is_unconfirmed(&self, name: &DataName) -> bool {
-        let is_confirmed = self.are_claims_confirmed || self.permitted.iter().any(|it| it == name);
-        self.current.claims.get(name).is_some_and(|it| it.is_unconfirmed(is_confirmed))
+        let claim = self.current.claims.get(name);
+        !self.permitted.contains(name)
+            && claim.is_some_and(|it| it.is_unconfirmed(self.are_claims_confirmed))
     }
 
     /// Whether services may use this copy. `None` until a leader has sent the claims.

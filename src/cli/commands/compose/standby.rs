@@ -79,7 +79,7 @@ fn add(
         let shown = Standby { data: [&standby.data[..], &joining].concat(), ..standby.clone() };
         standby::explain_added(&shown, delay != standby.settings.failover_after, ctx)?;
     }
-    if let Some(standby) = added.iter().find(|it| it.settings.start_alone_after.is_some()) {
+    if let Some(standby) = added.first() {
         standby::explain_start_alone(standby, flags.start_alone_after.is_some(), ctx)?;
     }
     explain_uncovered(&state, ctx)?;

@@ -204,31 +204,40 @@ pub(super) fn explain_added(
     Ok(())
 }
 
-/// Says what a start without the other manager risks. Warns if the user has asked for one in vain.
+/// Says what happens if the holder boots alone. Warns if the user has asked for a start in vain.
 pub(super) fn explain_start_alone(
     standby: &Standby,
     is_requested: bool,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    let Some(delay) = standby.settings.start_alone_after else { return Ok(()) };
     let mut managers: Vec<Node> = ctx.client.get("/nodes")?;
     managers.retain(|it| it.manager_status.is_some());
-    let (holder, mut ids) = (&standby.holder_name, managers.iter().map(|it| &it.id));
-    match managers.iter().find(|it| it.id != standby.holder_id) {
-        Some(other) if managers.len() == 2 && ids.any(|id| *id == standby.holder_id) => {
-            ctx.print_error(&escape::single_line(&format!(
-                "If {holder} boots while {other} is off, it starts the services after {}. If {other} \
-                 has taken over and is only cut off, both then write, and the writes on {holder} are \
-                 set aside. To always wait, add --start-alone-after 0.",
-                duration(Some(delay)),
-                other = other.description.hostname
-            )))
+    let delay = standby.settings.start_alone_after;
+    if managers.len() > 2 || managers.iter().all(|it| it.id != standby.holder_id) {
+        if is_requested && delay.is_some() {
+            ctx.print_error(
+                "WARNING: --start-alone-after has an effect only while the data is on the only \
+                 manager, or on one of two.",
+            )?;
         }
-        _ if is_requested => ctx.print_error(
-            "WARNING: --start-alone-after has an effect only while the data is on one of two managers.",
-        ),
-        _ => Ok(()),
+        return Ok(());
     }
+    let holder = &standby.holder_name;
+    let other_manager = managers.iter().find(|it| it.id != standby.holder_id);
+    let other = other_manager.map_or(&standby.node_name, |it| &it.description.hostname);
+    let text = match delay {
+        None => format!(
+            "If {holder} boots while {other} is off, the services wait for {other} or for 'skep \
+             takeover', because {other} may have newer data."
+        ),
+        Some(_) => format!(
+            "If {holder} boots while {other} is off, it starts the services after {}. If {other} \
+             has taken over, {holder} then serves older data, and its writes are set aside later. \
+             To always wait, add --start-alone-after 0.",
+            duration(delay)
+        ),
+    };
+    ctx.print_error(&escape::single_line(&text))
 }
 
 /// Waits until the standby has a complete copy that includes `data`.

@@ -261,8 +261,10 @@ impl Volumes {
 
     /// Fails if a standby may have taken the claim while this node was off.
     pub(in crate::data) fn check_confirmed(&self, name: &DataName) -> Result<(), DataError> {
-        let is_from_leader =
-            self.are_claims_confirmed() || self.claims.permitted.lock().iter().any(|it| it == name);
+        if self.claims.permitted.lock().contains(name) {
+            return Ok(());
+        }
+        let is_from_leader = self.are_claims_confirmed();
         let Some(claim) = self.claim(name).filter(|it| it.is_unconfirmed(is_from_leader)) else {
             return Ok(());
         };

@@ -29,19 +29,19 @@ fn data_on_the_manager(freshness: Freshness) -> Swarm {
 }
 
 #[test]
-fn a_sole_manager_waits_a_minute_for_a_standby_that_may_have_taken_over() {
+fn a_sole_manager_waits_for_a_standby_that_may_have_taken_over() {
     for (freshness, connected, expected) in [
-        (Freshness::Current, 2, 12),
-        (Freshness::Current, 3, 60),
-        (Freshness::Behind, 3, 60),
-        (Freshness::Incomplete, 3, 2),
+        (Freshness::Current, 2, Some(12)),
+        (Freshness::Current, 3, None),
+        (Freshness::Behind, 3, None),
+        (Freshness::Incomplete, 3, Some(2)),
     ] {
         let mut swarm = data_on_the_manager(freshness);
         swarm.0.manager =
             manager_at_level(FEATURE_LEVEL, &swarm.0.log, swarm.0.hard_state, swarm.0.wall());
         swarm.0.claims.clear();
         let start = swarm.0.wall().mono;
-        let is_confirmed = (1..100).any(|second| {
+        let is_confirmed = (1..400).any(|second| {
             swarm.0.advance(1);
             match second {
                 1 => swarm.describe(MANAGER, vec![copy("data", 11, 1)], &[]),
@@ -51,7 +51,7 @@ fn a_sole_manager_waits_a_minute_for_a_standby_that_may_have_taken_over() {
             !swarm.0.claims[&NodeId::new(MANAGER)]["data"].is_unconfirmed(true)
         });
         let seconds = swarm.0.wall().mono.since(start).0 / Span::from_secs(1).0;
-        assert_eq!((is_confirmed, seconds), (true, expected), "{freshness:?} {connected}");
+        assert_eq!(is_confirmed.then_some(seconds), expected, "{freshness:?} {connected}");
     }
 }
 

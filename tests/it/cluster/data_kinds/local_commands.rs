@@ -135,9 +135,9 @@ fn a_service_that_waits_for_a_leader_shows_its_log_and_can_be_stopped() {
     site.lose(PI1);
     site.lose(PI2);
     site.boot(PI1);
-    site.node().wait("db waits", || site.try_run("compose ps").out.find("waits for a leader"));
+    site.node().wait("db waits", || site.try_run("compose ps").out.find("may have taken over"));
     assert_eq!(site.run("compose logs").out, "db-1  | new\n");
-    assert!(site.fails("compose start").contains("run 'skep takeover' on the remaining one"));
+    assert!(site.fails("compose start").contains("run 'skep takeover' on the remaining manager"));
     site.run("compose stop");
     site.boot(PI2);
     site.node().wait("the stop is shown", || site.try_run(STATES).err.find("stopped on pi1"));

@@ -29,6 +29,7 @@ mod rows;
 mod standby_contents;
 mod takeover;
 mod volatile;
+mod waiting;
 
 use self::fixture::{PI1, Site};
 

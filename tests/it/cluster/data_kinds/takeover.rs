@@ -131,12 +131,11 @@ fn a_takeover_says_whether_the_copy_has_the_writes_up_to_a_shutdown() {
 fn one_of_two_managers_starts_its_project_while_the_other_stays_off() {
     let mut site = Site::with_all_kinds(2);
     site.promote_second();
-    let added = site.run("compose standby add").err;
+    let added = site.run("compose standby add --start-alone-after 10s").err;
     assert!(
-        added.contains("If pi1 boots while pi2 is off, it starts the services after 5m"),
+        added.contains("If pi1 boots while pi2 is off, it starts the services after 10s"),
         "{added}"
     );
-    site.run("compose standby add --start-alone-after 10s");
     // An older CLI sends the settings without this one.
     let request = r#"{"Name": "app_data", "Settings": {"Interval": 2000000000}}"#;
     let post =
