@@ -254,6 +254,8 @@ routes! {
     RestorePoints: ReadOnly,
     /// `POST /skep/restore-points`
     RestorePointCopy: Peer,
+    /// `POST /skep/clear-alarm`, which Docker does not have
+    AlarmClear: Peer,
     /// `GET /skep/detached-copies`, which Docker does not have
     DetachedCopies: ReadOnly,
     /// `POST /skep/detached-copies`
@@ -432,6 +434,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "volume-moves") => Route::VolumeMoveStart,
         ("skep", "standbys") => Route::StandbyAdd,
         ("skep", "restore-points") => Route::RestorePointCopy,
+        ("skep", "clear-alarm") => Route::AlarmClear,
         ("skep", "detached-copies") => Route::DetachedCopyChange,
         ("skep", "project") => Route::ProjectUpdate,
         ("skep", "project-standby") => Route::ProjectStandbyAdd,

@@ -8,7 +8,7 @@
 //! files. A start on only hidden files therefore changes only the suffix, which counts only for a copy
 //! that has visible files.
 //!
-//! A standby copy that is promoted with missing files gets a new origin too, which says so.
+//! A promoted standby copy with missing or damaged files gets a new origin too, which says so.
 //!
 //! Other data that has never been empty has no origin, and neither has data on a file system without
 //! `trusted.*` attributes.

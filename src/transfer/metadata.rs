@@ -62,6 +62,11 @@ impl Metadata {
         })
     }
 
+    /// The modification time, in seconds and nanoseconds.
+    pub(super) const fn modified(&self) -> (i64, i64) {
+        self.mtime
+    }
+
     /// Gives the file this metadata. With `verify`, fails if the file system stored something else.
     pub(super) fn apply(&self, file: &File, verify: bool) -> io::Result<()> {
         let current = Self::read(file)?;

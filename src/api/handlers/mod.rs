@@ -178,6 +178,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::StandbyPromote(id) => standby::promote(engine, id, request),
         Route::StandbyRestore(id) => standby::restore(engine, id, request),
         Route::RestorePoints => standby::points(engine, request),
+        Route::AlarmClear => standby::clear_alarm(engine, request),
         Route::RestorePointCopy => standby::restore_into(engine, request),
         Route::VolumeMoves => volume_move::list(api),
         Route::VolumeMoveStart => volume_move::start(api, request),

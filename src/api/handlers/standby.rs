@@ -198,6 +198,16 @@ fn check_space(engine: &dyn Engine, view: &View, record: &Standby) -> Result<(),
     Ok(())
 }
 
+/// `POST /skep/clear-alarm?name=NAME`.
+pub(super) fn clear_alarm(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let name = DataName::new(request.query.text("name"));
+    engine.volume_data()?.clear_alarm(&name)?;
+    Ok(Reply::json(&name))
+}
+
 /// `GET /skep/restore-points?name=NAME`.
 pub(super) fn points(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     Ok(Reply::json(&local_points(engine, &request.query.text("name").into())?))

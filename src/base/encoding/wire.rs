@@ -70,6 +70,8 @@ impl Kind {
     pub const ROUND_COUNTERS: Self = Self(114);
     /// What the holder has reported with a standby's last round.
     pub const ROUND_ORIGIN: Self = Self(115);
+    /// The damaged files that a verification has found after a promotion.
+    pub const VERIFICATION_RESULT: Self = Self(137);
     /// The latest move of one volume from or to this node.
     pub const VOLUME_TRANSFER: Self = Self(97);
     /// Names of the volumes that a task uses.

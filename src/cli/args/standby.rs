@@ -1,4 +1,4 @@
-//! `volume standby …`, `volume promote`, `volume history` and `volume restore`.
+//! `volume standby …`, `volume promote`, `volume clear-alarm`, `volume history` and `volume restore`.
 
 use argh::{ArgsInfo, FromArgs};
 
@@ -104,6 +104,17 @@ pub struct Promote {
     pub volume: String,
     #[argh(positional)]
     pub node: Option<String>,
+}
+
+/// End the alarm about damaged files that a node has found after a promotion
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "clear-alarm", note = "VOLUME|PATH")]
+pub struct ClearAlarm {
+    /// the node with the alarm (default: this one)
+    #[argh(option, arg_name = "node")]
+    pub node: Option<String>,
+    #[argh(positional)]
+    pub volume: String,
 }
 
 /// List the restore points of a volume

@@ -3,12 +3,13 @@
 use argh::{ArgsInfo, FromArgs};
 
 use super::group::command_group;
-use super::standby::{History, Promote, Restore, Standby};
+use super::standby::{ClearAlarm, History, Promote, Restore, Standby};
 use crate::parse::value::{self, Filter};
 
 command_group! {
     /// Manage volumes
     Volume = "volume", VolumeCommand {
+        ClearAlarm(ClearAlarm),
         Create(Create),
         Export(Export),
         History(History),

@@ -54,6 +54,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
 
 pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
+        VolumeCommand::ClearAlarm(args) => super::standby::alarm::clear(&args, ctx),
         VolumeCommand::Create(args) => create(args, ctx),
         VolumeCommand::Export(args) => super::volume_archive::export(&args, ctx),
         VolumeCommand::Import(args) => super::volume_archive::import(&args, ctx),

@@ -12,8 +12,8 @@ use skep_host::{floating_ip, usage};
 use skep_logic::image_gc;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::engine::diagnosis::{
-    KIND_CLONE, KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_NO_MANAGER,
-    KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_SITE, KIND_STALLED, Warning,
+    KIND_CLONE, KIND_DAMAGED_DATA, KIND_DISK, KIND_KILL_SWITCH, KIND_MEMORY_LIMIT, KIND_NETWORK,
+    KIND_NO_MANAGER, KIND_OTHER, KIND_OUTDATED_COPY, KIND_PORT, KIND_SITE, KIND_STALLED, Warning,
 };
 use skep_model::engine::usage::Usage;
 use skep_model::node::Role;
@@ -192,6 +192,8 @@ impl LocalNode for Handle {
         let other = other.map(|text| Warning::new(KIND_OTHER, text));
         let outdated = self.data_store().volumes().set_superseded_aside(self.runtime()).into_iter();
         let other = other.chain(outdated.map(|text| Warning::new(KIND_OUTDATED_COPY, text)));
+        let damaged = self.data_store().standbys().background_verifier().alarms().into_iter();
+        let other = other.chain(damaged.map(|problem| Warning::new(KIND_DAMAGED_DATA, problem)));
         let disk = disk.map(|text| Warning::new(KIND_DISK, text));
         let memory = (!self.host_info().can_limit("memory"))
             .then(|| Warning::new(KIND_MEMORY_LIMIT, prerequisites::memory_warning()));

@@ -154,6 +154,11 @@ impl<'a> VolumeData<'a> {
             .map_err(|error| conflict(error.problem()))
     }
 
+    /// Ends the alarm about damaged files in a promoted standby copy.
+    pub fn clear_alarm(self, name: &DataName) -> Result<(), HostError> {
+        Ok(self.store.standbys().background_verifier().clear_alarm(name)?)
+    }
+
     pub fn usage(self) -> Result<Vec<VolumeUsage>, HostError> {
         Ok(self.store.volume_usage(self.runtime)?)
     }
@@ -206,6 +211,8 @@ impl<'a> VolumeData<'a> {
 
     /// Opens volumes for an export, and estimates the size of each archive.
     pub fn open(self, names: &[DataName]) -> Result<(Vec<u64>, Export<'static>), HostError> {
+        // An archive of a damaged copy must have the mark that protects the previous backup.
+        names.iter().for_each(|name| self.store.standbys().background_verifier().finish(name));
         let open = |name: &DataName| Ok((name.clone(), self.store.volumes().open_content(name)?));
         let contents = names.iter().map(open).collect::<Result<Vec<_>, HostError>>()?;
         let sizes = contents.iter().map(|it| Backup::estimate(&it.1.path, &[])).collect();

@@ -27,6 +27,8 @@ pub const KIND_KILL_SWITCH: &str = "kill-switch";
 pub const KIND_STALLED: &str = "stalled";
 /// [`Warning::kind`]: the node cannot rename a bind source that services have left.
 pub const KIND_OUTDATED_COPY: &str = "outdated-copy";
+/// [`Warning::kind`]: the node has found damaged files in a standby copy after its promotion.
+pub const KIND_DAMAGED_DATA: &str = "damaged-data";
 /// [`Warning::kind`]: advice that `init`, `join` and `restore` print once. The daemon sends only
 /// these warnings if the query has `setup=1`, and never otherwise.
 pub const KIND_SETUP: &str = "setup";

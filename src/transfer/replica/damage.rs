@@ -16,6 +16,7 @@ use std::os::unix::fs::FileExt;
 use skep_archive::origin;
 use skep_base::collections::BTreeMap;
 use skep_base::io_error::if_exists;
+use skep_model::problem::Problem;
 use skep_model::restore_point::Point;
 use skep_model::standby::Size;
 use skep_os::tree::remove_tree;
@@ -33,7 +34,7 @@ const BYTES_PER_FILE_MAX: u64 = 512;
 const NAMED_MAX: usize = 5;
 const LOGGED_MAX: usize = 1_000;
 
-const DAMAGED: &str = "the standby copy is damaged (--allow-damaged uses it anyway)";
+pub(super) const DAMAGED: &str = "the standby copy is damaged (--allow-damaged uses it anyway)";
 
 pub(super) fn lost_log() -> PassError {
     PassError::Failed(
@@ -42,6 +43,22 @@ pub(super) fn lost_log() -> PassError {
         )
         .into(),
     )
+}
+
+pub(super) fn with_backup_remedy(problem: Problem) -> PassError {
+    let problem = problem.next_remedy(". ");
+    PassError::Failed(problem.mention("To return to a backup instead, see", "skep help projects"))
+}
+
+/// Writes these sentences about damaged files to the log, and joins the first ones for an error.
+pub(super) fn log_and_list(mut files: Vec<String>) -> String {
+    files.iter().take(LOGGED_MAX).for_each(|it| log::error!("in a standby copy, {it}"));
+    let count = files.len();
+    if count > NAMED_MAX {
+        files.truncate(NAMED_MAX);
+        files.push(format!("and {} more: see the daemon's log", count - NAMED_MAX));
+    }
+    files.join(", ")
 }
 
 impl Replica {
@@ -82,20 +99,16 @@ impl Replica {
 
     /// The error for a copy whose totals are not those of its newest point.
     pub(super) fn describe_damage(&self, point: &Point, found: Size) -> PassError {
-        let mut files = self.damaged_files(point).unwrap_or_default();
-        files.iter().take(LOGGED_MAX).for_each(|it| log::error!("in a standby copy, {it}"));
-        let (count, expected) = (files.len(), self.state.summary.size);
-        if count > NAMED_MAX {
-            files.truncate(NAMED_MAX);
-            files.push(format!("and {} more: see the daemon's log", count - NAMED_MAX));
-        } else if count == 0 {
-            files.push(format!(
+        let mut files = log_and_list(self.damaged_files(point).unwrap_or_default());
+        if files.is_empty() {
+            let expected = self.state.summary.size;
+            files = format!(
                 "it has {} files with {} bytes instead of {} with {}",
                 found.files, found.bytes, expected.files, expected.bytes
-            ));
+            );
         }
-        let (files, directory) = (files.join(", "), self.directory.join("data"));
-        PassError::Failed(format!("{DAMAGED}: {files}; what is left is in {directory:?}").into())
+        let directory = self.directory.join("data");
+        with_backup_remedy(format!("{DAMAGED}: {files}; what is left is in {directory:?}").into())
     }
 
     /// Makes what is left of the files the newest point.

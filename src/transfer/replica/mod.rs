@@ -4,6 +4,7 @@
 //! state              the restore points; writing it commits a round
 //! origin             what the holder has reported with the last round
 //! files              the names and lengths of the files, with which `damage` names damaged ones
+//! checksums          the checksums of the files' content
 //! data/KEY/_data     the files of one volume or bind source
 //! undo/NUMBER/       the log that leads back to this point from the next one
 //! ```
@@ -11,6 +12,7 @@
 //! **Invariant:** the files with the newest point's log applied are exactly that point. That log
 //! belongs to the unfinished round. A copy without a point is incomplete.
 
+mod checksums;
 mod damage;
 mod handover;
 mod history;
@@ -35,9 +37,10 @@ use skep_model::volume_copy::Stamp;
 use skep_os::disk::state_file;
 use skep_os::tree::remove_tree;
 
+use super::rounds::checksums::{ChecksumLog, Checksummed, PointId};
 use super::rounds::exchange::{self, Begin};
 use super::rounds::undo::{Log, LogWriter, Recorder};
-use super::rounds::{Applier, Tree, comparison};
+use super::rounds::{Applier, Sink, Tree, comparison};
 use super::{Channel, Message, PassError, Space};
 
 const STATE_VERSION: u16 = 1;
@@ -57,6 +60,9 @@ pub struct Member {
 }
 
 pub type Members = BTreeMap<DataName, Member>;
+
+/// The summary of a round, or `None` if the round was suspended.
+type Received = Result<Option<Summary>, PassError>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
@@ -87,6 +93,8 @@ pub struct Memory {
     size: Size,
     /// When to check [`Self::size`] against the disk again.
     next_count: Option<Instant>,
+    /// It may have the records of a suspended round. Without it, the token is void.
+    checksums: Option<ChecksumLog>,
 }
 
 /// What the leader has requested of a standby's node with a round.
@@ -164,7 +172,9 @@ impl Replica {
         let (begin, names) = (Begin::receive(channel)?, Vec::from_iter(members.keys().cloned()));
         let counts = exchange::announced_counts(channel);
         let is_rewound = self.check_origin(round, &members, counts.as_ref())?;
+        let checksums = memory.checksums.take().filter(ChecksumLog::is_unchanged);
         let is_known = begin.continues(std::mem::take(&mut memory.token))
+            && checksums.is_some()
             && memory.context == (self.newest(), names.clone())
             && self.has_all_files(&names, memory);
         if !is_known {
@@ -179,6 +189,8 @@ impl Replica {
             let reason = "files of the copy were deleted or damaged, so all data is copied again";
             return Err(PassError::FailedWith(FailureKind::LostCopy, reason.into()));
         }
+        let checksums = checksums.filter(|_| is_known);
+        let mut checksums = checksums.map_or_else(|| self.open_checksums(&names), Ok)?;
         let is_same_source = !is_rewound && self.state.holder == Some(round.holder);
         let kept = if is_same_source { self.kept_members(&members) } else { Vec::new() };
         let is_replaced = !is_same_source || kept.len() < self.state.members.len();
@@ -193,24 +205,44 @@ impl Replica {
         }
         let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);
         let space = || Space::unsized_copy(&disk, reserve);
-        let summary = self.apply(round, &begin, &tree, &space, &mut memory.size, channel)?;
+        let summary = self.apply(round, &tree, &space, &mut memory.size, &mut |sink| {
+            let sink = &mut Checksummed { sink, log: &mut checksums };
+            exchange::receive(&begin, &tree, sink, channel)
+        })?;
         if let Some(summary) = summary {
             let before = self.state.clone();
             (self.state.id, self.state.holder, self.state.members) =
                 (id, Some(round.holder), members);
             self.add_point(round, summary, is_replaced)?;
-            log_err!(warn, self.update_file_list(&before), "cannot list the files of a standby");
-            if self.state != before {
-                tree.sync()?;
-                self.save()?;
-            }
+            self.commit(&before, &tree, &mut checksums)?;
             exchange::committed_origin(channel)
                 .map_or(Ok(()), |it| self.store_origin(round, &it))?;
             memory.source_clock = summary.source_clock;
             self.limit_history(round, &before, reserve);
         }
+        let has_time = summary.is_some() && round.is_routine();
+        memory.checksums = if has_time { checksums.maintain(&tree) } else { Some(checksums) };
         (memory.token, memory.context) = (begin.next_token, (self.newest(), names));
         channel.send(&Message::Accept)
+    }
+
+    /// Makes a round durable. `before` is the state before the round.
+    fn commit(
+        &self,
+        before: &State,
+        tree: &Tree,
+        checksums: &mut ChecksumLog,
+    ) -> Result<(), PassError> {
+        log_err!(warn, self.update_file_list(before), "cannot list the files of a standby");
+        if let Some(point) = self.state.points.last() {
+            checksums.commit(PointId::of(point))?;
+        }
+        if self.state == *before {
+            return Ok(());
+        }
+        // This syncs the whole file system, and so the checksums too.
+        tree.sync()?;
+        self.save()
     }
 
     /// Serves a slice of the comparison.
@@ -246,27 +278,21 @@ impl Replica {
         self.state.members.iter().filter(is_kept).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Writes the changes of a round, and keeps `size` up to date.
+    /// Writes the changes of a round, which `receive` passes to its sink. Keeps `size` up to date.
     fn apply<'a>(
         &self,
         round: &Round,
-        begin: &Begin,
         tree: &Tree,
         space: &dyn Fn() -> Space<'a>,
         size: &mut Size,
-        channel: &mut Channel<'_>,
-    ) -> Result<Option<Summary>, PassError> {
+        receive: &mut dyn FnMut(&mut dyn Sink) -> Received,
+    ) -> Received {
         let mut applier = Applier::new(tree, space());
         let Some(log) = self.open_log()? else {
-            return Ok(exchange::receive(begin, tree, &mut applier, channel)?
-                .inspect(|it| *size = it.size));
+            return Ok(receive(&mut applier)?.inspect(|it| *size = it.size));
         };
-        let summary = exchange::receive(
-            begin,
-            tree,
-            &mut Recorder::new(applier, LogWriter::open(log, space(), round.is_compact)?, size),
-            channel,
-        )?;
+        let log = LogWriter::open(log, space(), round.is_compact)?;
+        let summary = receive(&mut Recorder::new(applier, log, size))?;
         if summary.is_some_and(|it| it.size != *size) {
             return Err(PassError::Failed("the standby copy has lost files".into()));
         }
@@ -301,7 +327,7 @@ impl Replica {
 
     /// Deletes the files and the history, but not the state.
     pub fn clear(&self) -> Result<(), PassError> {
-        ["data", damage::FILE_LIST, origin::FILE, "undo"]
+        ["data", checksums::FILE, damage::FILE_LIST, origin::FILE, "undo"]
             .iter()
             .try_for_each(|it| remove_tree(&self.directory.join(it)))
             .map_err(self.failed())

@@ -8,6 +8,7 @@
 //!
 //! `exchange` carries a round to another node, `apply` writes it there, and `undo` makes that
 //! reversible. Between rounds, `comparison` checks the content of both disks against each other.
+//! `checksums` lets a standby check its copy without the source.
 //!
 //! Blocks have 16 KiB. `stamp` tells which files have changed, and `hint` where. Without the hint,
 //! a pause grows with the size of the recently written files. A renamed file is sent again. An idle
@@ -18,6 +19,7 @@
 mod apply;
 mod blocks;
 mod change;
+pub mod checksums;
 pub mod comparison;
 pub mod counters;
 pub mod exchange;

@@ -1,5 +1,6 @@
 //! Runs passes over a socket pair, and compares the trees with an independent walker.
 
+mod checksums;
 mod comparison;
 mod mutate;
 mod protocol;

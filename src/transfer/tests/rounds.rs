@@ -17,6 +17,7 @@ use skep_model::restore_point::Reason;
 use skep_model::standby::Round;
 use skep_os::tree::remove_tree;
 
+use super::checksums::damaged_files;
 use super::mutate::{mutate, random_bytes};
 use super::snapshot::without_holes;
 use super::{CANARY, Trees, Wire};
@@ -259,6 +260,7 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
                 failed += 1;
             } else {
                 expected.insert(pair.replica().state.points.last().unwrap().number, instant.take());
+                assert_eq!(damaged_files(&pair), Some(Vec::new()), "seed {seed}");
                 if pair.has_slices {
                     pair.index.start_comparison();
                     (0..draw(40)).for_each(|_| pair.slice());
@@ -266,7 +268,7 @@ fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
             }
         }
         let replica = pair.replica();
-        replica.require_complete().unwrap();
+        assert_eq!(damaged_files(&pair), Some(Vec::new()), "seed {seed}");
         for number in replica.state.points.iter().map(|it| it.number) {
             let (found, expected) = (pair.restored(number), &expected[&number]);
             let difference = found.iter().zip(expected).find(|(a, b)| a != b);
@@ -494,5 +496,6 @@ fn a_former_member_leaves_the_copy_when_it_is_old_or_a_large_bind_source() {
         pair.name = name;
         pair.round().unwrap();
         assert_eq!(pair.replica().require_complete().unwrap().data, [name]);
+        assert_eq!(damaged_files(&pair), Some(Vec::new()), "{name}");
     }
 }

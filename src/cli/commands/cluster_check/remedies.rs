@@ -4,8 +4,8 @@
 //! build checks that for each row, so a test that raises an alarm without one fails.
 
 use skep_model::engine::diagnosis::{
-    KIND_CLONE, KIND_DATA_ROOT, KIND_KILL_SWITCH, KIND_OUTDATED_COPY, KIND_PORT, KIND_SITE,
-    KIND_STALLED, KIND_STORAGE, Member, Warning,
+    KIND_CLONE, KIND_DAMAGED_DATA, KIND_DATA_ROOT, KIND_KILL_SWITCH, KIND_OUTDATED_COPY, KIND_PORT,
+    KIND_SITE, KIND_STALLED, KIND_STORAGE, Member, Warning,
 };
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
@@ -134,9 +134,8 @@ fn after_lost_holder(standby: &Standby, start: Problem, promote: String) -> Prob
 /// The remedy for a node's warning. Empty if the node's text has the command.
 pub(super) fn of_warning(warning: &Warning) -> Problem {
     match warning.kind.as_str() {
-        KIND_CLONE | KIND_DATA_ROOT | KIND_OUTDATED_COPY | KIND_SITE | KIND_STORAGE => {
-            Problem::default()
-        }
+        KIND_CLONE | KIND_DAMAGED_DATA | KIND_DATA_ROOT | KIND_OUTDATED_COPY | KIND_SITE
+        | KIND_STORAGE => Problem::default(),
         KIND_PORT => Problem::default()
             .mention(
                 "Stop the program that has the port, or unpublish it with",

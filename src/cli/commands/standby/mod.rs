@@ -1,5 +1,6 @@
 //! `volume standby` and `volume promote`. The leader does the work; the CLI starts and watches it.
 
+pub(super) mod alarm;
 mod detached;
 pub(super) mod history;
 mod promote;

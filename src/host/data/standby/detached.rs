@@ -54,15 +54,22 @@ impl Standbys {
         if action == NodeAction::AcceptDamage {
             replica.accept_damage()?;
         }
-        let state = replica.state;
+        let state = &replica.state;
         let request = NodeRequest {
             id: state.id,
             step: state.promotion.unwrap_or(state.id.wrapping_add(1)),
-            name: state.name,
+            name: state.name.clone(),
             data: state.members.keys().cloned().collect(),
             action,
             last_change: 0,
         };
+        if action == NodeAction::AcceptDamage {
+            self.accept_damaged_content(&request, &replica)?;
+        } else if action != NodeAction::Discard && replica.is_complete() {
+            self.check_copy(&request, tasks)
+                .and_then(|replica| self.verify_content(&request, &replica))
+                .map_err(|error| error.about_all(&request.data))?;
+        }
         if action != NodeAction::Discard {
             self.publish_copy(&request, tasks).map_err(|error| error.about_all(&request.data))?;
         }

@@ -2,11 +2,12 @@
 //!
 //! This file serves the rounds. `publish` turns a copy into volumes, and `restore` uses its history.
 //! `destination` checks that a promotion would work, and `reverse` makes the old holder the standby
-//! after a switchover.
+//! after a switchover. `verification` compares a copy with its checksums when it is promoted.
 //!
 //! ```text
 //! volumes/_standby/KEY/     on the standby: the copy (`skep_transfer::replica`)
 //! volumes/_restores/KEY/    on the holder: the changes of the last restore
+//! volumes/_verifications/   on the holder: the unfinished verification of a promoted copy
 //! volumes/_round-counters   on the holder: how many rounds have changed each volume
 //! volumes/_write-hint-off   on the holder: exists after the write hint has missed a change
 //! ```
@@ -17,6 +18,7 @@ pub(super) mod indexes;
 mod publish;
 mod restore;
 mod reverse;
+mod verification;
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -42,6 +44,7 @@ use skep_transfer::rounds::{Index, Source, Tree, Wear, comparison};
 use skep_transfer::{Channel, Compressor, Message, PassError, Usage, with_features};
 
 use self::indexes::Sent;
+use self::verification::Verifications;
 use super::bind::locate;
 use super::error::{DataError, IoContext};
 use super::files::remove_tree;
@@ -68,11 +71,13 @@ pub struct Standbys {
     restores: AtomicU64,
     /// The host is shutting down, and the writers of all data with a standby have stopped.
     has_stopped_writers: AtomicBool,
+    verifications: Verifications,
 }
 
 impl Standbys {
     pub(super) fn new(volumes: Arc<Volumes>) -> Self {
         Self {
+            verifications: Verifications::new(Arc::clone(&volumes)),
             volumes,
             received: Mutex::default(),
             wear: Mutex::default(),
@@ -115,7 +120,7 @@ impl Standbys {
                 Replica::open(self.replica_dir(&request.name))?
                     .receive_slice(&memory.unwrap_or_default(), channel)
             }
-            CheckCopy => self.check_copy(request, tasks).map(drop),
+            CheckCopy => self.verify_content(request, &self.check_copy(request, tasks)?),
             CheckDestination => self.check_destinations(request),
             Publish | PublishWithHistory => self.publish_copy(request, tasks),
             SendRestore(point) => self.send_restore(request, point, channel),
@@ -128,7 +133,9 @@ impl Standbys {
             }
             AcceptDamage => {
                 self.require_comparison(&request.name);
-                Replica::open(self.replica_dir(&request.name))?.accept_damage()
+                let mut replica = Replica::open(self.replica_dir(&request.name))?;
+                replica.accept_damage()?;
+                self.accept_damaged_content(request, &replica)
             }
             SendHistory => self.send_history(request, channel),
             ReceiveHistory => self.receive_history(request, channel),
@@ -353,10 +360,12 @@ impl Standbys {
         // A last round repairs the copy instead, because the services are waiting.
         let expects_copy = request.last_change > 0 && round.has_slices && round.is_routine();
         let reception = Reception { id: request.id, round: *round, expects_copy };
+        self.verifications.forget(&request.name);
         let result = replica.receive(reception, members, &mut memory, reserve(), channel);
         self.received.lock().insert(request.name.clone(), memory);
         let daily_bytes = written.and_then(|it| self.add_wear(request, it, result.is_ok()));
         result?;
+        self.verifications.end_round(&request.name, round.reason);
         let stored = RoundMessage::Stored(replica.state.summary.source_clock);
         channel
             .send_data(&Message::Round(stored), &postcard::to_vec(&daily_bytes).unwrap_or_default())
@@ -379,6 +388,7 @@ impl Standbys {
         }
         self.received.lock().remove(&request.name);
         self.wear.lock().remove(&request.name);
+        self.verifications.forget(&request.name);
         Ok(remove_tree(&self.volumes.move_to_trash(&directory)?)?)
     }
 

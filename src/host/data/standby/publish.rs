@@ -116,6 +116,7 @@ impl Standbys {
                 self.install(&staged, name, Stamp::of_move(request.step, name))?;
             }
         }
+        self.verify_rest_in_background(request, &replica);
         // An unfinished restore concerned the files that were set aside.
         remove_tree(&self.restore_dir(request))?;
         sync_dir(&volumes.root)?;

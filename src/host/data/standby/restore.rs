@@ -205,6 +205,9 @@ impl Standbys {
         let staged = self.volumes.trash_path();
         let restore = || {
             let (point, mut data) = (replica.point(number)?, staged.join(DATA_DIR));
+            if !allows_damage {
+                replica.verify_for_restore(name, point)?;
+            }
             create_dir(&staged, 0o700)?;
             if replica.member_dir(name).join(DATA_DIR).is_file() {
                 create_dir(&data, 0o755)?;

@@ -7,6 +7,7 @@ mod alarms;
 mod backup_accidents;
 mod backup_contents;
 mod backup_files;
+mod checksums;
 mod deploy_rounds;
 mod destinations;
 mod edits;
