@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 
 const TABLE: &str = include_str!("seccomp.txt");
 
-/// Allowed socket address families, in addition to all below 12. The rest have no use in a
-/// container and a history of vulnerabilities (AF_ALG, AF_VSOCK, AF_CAIF…).
-const SOCKET_FAMILIES: [u32; 24] = [
-    13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36, 39, 41, 42, 43, 44,
+/// The address families that `socket` and `socketpair` may use. The others have been removed from
+/// Linux (such as AF_AX25 and AF_IPX), or expose the host's kernel (AF_ALG and AF_VSOCK).
+const SOCKET_FAMILIES: [u32; 31] = [
+    1, 2, 7, 8, 9, 10, 13, 14, 15, 16, 17, 18, 21, 22, 24, 26, 27, 28, 29, 30, 31, 32, 33, 35, 36,
+    39, 41, 42, 43, 44, 45,
 ];
-const SOCKET_FAMILY_LAST: u32 = 45;
 
 /// Personalities with no security impact: Linux, 32-bit uname, UNAME26, and the query value.
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
@@ -26,16 +26,16 @@ const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 pub(super) fn profile(bounding: &[String], arch: &str) -> Value {
     let allowed = allowed(bounding, arch);
     let mut rules = vec![json!({"names": allowed, "action": "SCMP_ACT_ALLOW"})];
-    let mut allow_if = |name: &str, value: u64, op: &str| {
-        let args = json!([{"index": 0, "value": value, "op": op}]);
+    let mut allow_if = |name: &str, value: u64| {
+        let args = json!([{"index": 0, "value": value, "op": "SCMP_CMP_EQ"}]);
         rules.push(json!({"names": [name], "action": "SCMP_ACT_ALLOW", "args": args}));
     };
-    allow_if("socket", 12, "SCMP_CMP_LT");
-    for family in SOCKET_FAMILIES.into_iter().chain([SOCKET_FAMILY_LAST]) {
-        allow_if("socket", u64::from(family), "SCMP_CMP_EQ");
+    for family in SOCKET_FAMILIES {
+        allow_if("socket", u64::from(family));
+        allow_if("socketpair", u64::from(family));
     }
     for personality in PERSONALITIES {
-        allow_if("personality", personality, "SCMP_CMP_EQ");
+        allow_if("personality", personality);
     }
     if !bounding.iter().any(|cap| cap == "CAP_SYS_ADMIN") {
         let args = json!([{

@@ -29,6 +29,7 @@ mod options;
 mod probe;
 mod probe_isolation;
 mod shim;
+mod socket_families;
 mod stuck;
 mod volumes;
 

@@ -70,7 +70,7 @@ fn find_process(init: u32, text: &str) -> Pid {
     Pid::from_raw(found.unwrap().0)
 }
 
-fn seccomp_filter(pid: Pid) -> Vec<u64> {
+pub(super) fn seccomp_filter(pid: Pid) -> Vec<u64> {
     const SEIZE: libc::c_long = 0x4206;
     const INTERRUPT: libc::c_long = 0x4207;
     const GET_FILTER: libc::c_long = 0x420c;
@@ -92,7 +92,7 @@ fn seccomp_filter(pid: Pid) -> Vec<u64> {
 }
 
 /// Runs a classic BPF filter on `input`, the words of a `struct seccomp_data`.
-fn evaluate(filter: &[u64], input: [u32; 16]) -> u32 {
+pub(super) fn evaluate(filter: &[u64], input: [u32; 16]) -> u32 {
     let (mut next, mut value) = (0, 0);
     loop {
         let [code, _, if_true, if_false, constant @ ..] = filter[next].to_le_bytes();
