@@ -126,6 +126,8 @@ pub fn run(args: &[String], start_api: StartApi, start_metrics: StartMetrics) ->
     // container's files.
     umask(Mode::from_bits_truncate(0o022));
     skep_os::log::init();
+    let cleared = skep_os::process::clear_core_limit();
+    log_err!(warn, cleared, "cannot disable the core dumps of containers");
     config.warnings.iter().for_each(|warning| log::warn!("{warning}"));
     if let Some(level) = config.log_level {
         log::set_max_level(level);

@@ -38,10 +38,21 @@ pub fn nofile_hard_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(FILES_HARD_DEFAULT, |(_, hard)| hard)
 }
 
+/// Sets the soft limit on core dumps to 0. Containers, `exec` processes and health checks inherit
+/// it, unless their service has its own limit. The hard limit stays, so that an entrypoint with
+/// `ulimit -c` does not fail.
+///
+/// # Errors
+/// If a seccomp filter forbids the call.
+pub fn clear_core_limit() -> nix::Result<()> {
+    let (_, hard) = getrlimit(Resource::RLIMIT_CORE)?;
+    setrlimit(Resource::RLIMIT_CORE, 0, hard)
+}
+
 /// Prevents a core dump of this process and of its forks, because their memory may hold secrets.
 ///
-/// A core limit of 0 would not do: the kernel ignores it if `core_pattern` is a pipe, and containers
-/// would inherit it. `execve` resets this flag, so runc and containers are not affected.
+/// A core limit of 0 would not do: the kernel ignores it if `core_pattern` is a pipe. `execve`
+/// resets this flag, so runc and containers are not affected.
 ///
 /// # Errors
 /// If a seccomp filter forbids the call.

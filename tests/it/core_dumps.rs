@@ -1,8 +1,10 @@
-//! Tests that a crash of a skep process writes no core dump.
+//! Tests that a crash of a skep process, or by default of a container, writes no core dump.
 //!
 //! The kernel reports a dump in the exit status, whether `core_pattern` names a file or a pipe.
 
+use std::fs;
 use std::io::Write as _;
+use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use nix::libc;
@@ -10,7 +12,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
-use crate::node::{Node, SKEP, process_with, run_checked};
+use crate::compose::Project;
+use crate::node::{Node, SKEP, process_with, quoted_skep, run_checked};
 
 /// Allows a dump, but keeps it small if a test fails.
 const CORE_LIMIT_BYTES: u64 = 65_536;
@@ -88,12 +91,37 @@ fn no_skep_process_dumps_core_when_it_aborts() {
 }
 
 #[test]
-fn containers_inherit_the_core_limit_of_the_daemon() {
-    let node = Node::swarm();
-    set_core_limit(Pid::from_raw(node.daemon_pid()));
-    create_sleeper(&node, &[]);
-    let limits = node.ok(&["exec", "app.1", "sh", "-c", "cat /proc/1/limits"]);
-    let limit = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
-    let soft_limit = limit.split_whitespace().next().unwrap();
-    assert_eq!(soft_limit, CORE_LIMIT_BYTES.to_string());
+fn a_container_has_a_core_limit_of_zero_unless_it_sets_one() {
+    let mut node = Node::swarm();
+    node.stop_daemon();
+    // The daemon starts with a limit that allows dumps, as it does under systemd.
+    node.program = node.dir.join("with-core-limit");
+    let script =
+        format!("#!/bin/sh\nexec prlimit --core={CORE_LIMIT_BYTES} {} \"$@\"\n", quoted_skep());
+    fs::write(&node.program, script).unwrap();
+    fs::set_permissions(&node.program, fs::Permissions::from_mode(0o755)).unwrap();
+    node.start_daemon();
+
+    let check =
+        "healthcheck: {test: 'cat /proc/self/limits >/tmp/probe', interval: 100ms, retries: 99}";
+    let project = Project::new(
+        &node,
+        &format!(
+            "
+  plain: {{<<: *box, {check}}}
+  debugged: {{<<: *box, {check}, init: true, ulimits: {{core: 4096}}}}"
+        ),
+    );
+    project.ok("up -d --wait");
+    for (service, expected) in [("plain", "0"), ("debugged", "4096")] {
+        for file in ["/proc/1/limits", "/proc/self/limits", "/tmp/probe"] {
+            // A probe may be rewriting its file.
+            let soft_limit = node.wait(file, || {
+                let limits = project.ok(&format!("exec -T {service} cat {file}"));
+                let (_, limit) = limits.split_once("Max core file size")?;
+                limit.split_whitespace().next().map(str::to_owned)
+            });
+            assert_eq!(soft_limit, expected, "{file} in {service}");
+        }
+    }
 }
