@@ -6,7 +6,8 @@ use super::router::Route;
 /// The rights of a socket's clients. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Access {
-    /// Proxies and monitors. They get no credentials, no files and no control.
+    /// Proxies and monitors. They get no credentials, no files and no control, and `masking.rs`
+    /// hides environment values from them.
     ReadOnly,
     /// Requests that a manager forwards. They also control this node's containers and volumes, and
     /// can upgrade it.

@@ -27,6 +27,7 @@ mod failed_lookups;
 pub mod front;
 mod handlers;
 mod lookup;
+mod masking;
 pub mod metrics;
 mod pull_progress;
 mod query;

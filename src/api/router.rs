@@ -136,7 +136,8 @@ routes! {
     /// `GET /containers/{name}/stats`
     ContainerStats(&'a str): ReadOnly,
     /// `GET /containers/{name}/top`
-    ContainerTop(&'a str): ReadOnly,
+    // The command line of a process often contains the values of its variables.
+    ContainerTop(&'a str): Peer,
     /// `GET /skep/usage`, which Docker does not have
     Usage: ReadOnly,
     /// `GET /skep/warnings`, which Docker does not have

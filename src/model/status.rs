@@ -212,7 +212,7 @@ impl engine::task::TaskStatus {
     /// then quotes the template.
     #[must_use]
     pub fn has_template_error(&self) -> bool {
-        self.err.contains("expanding ") || self.err.contains("failed to expand ")
+        is_template_error(&self.err)
     }
 
     /// As [`TaskStatus::awaits_data`].
@@ -255,6 +255,12 @@ impl engine::service::Service {
         let (_, rest) = self.update_status.as_ref()?.message.split_once(" of task ")?;
         rest.split(|c: char| !c.is_ascii_alphanumeric()).next()
     }
+}
+
+/// Whether a message reports a template that could not be expanded, and so quotes that template.
+#[must_use]
+pub fn is_template_error(message: &str) -> bool {
+    message.contains("expanding ") || message.contains("failed to expand ")
 }
 
 #[cfg(test)]

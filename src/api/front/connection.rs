@@ -18,7 +18,9 @@ use smol::io::AsyncWriteExt;
 use super::body::BodyDecoder;
 use super::head::{self, Framing, RequestHead, ResponseHead};
 use super::upstream::{self, Destination};
-use super::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER, Shared, SocketKind, duplex, transfer};
+use super::{
+    CLUSTER_VIEW_HEADER, FORWARDED_HEADER, Shared, SocketKind, duplex, masked_response, transfer,
+};
 use crate::access::Access;
 use crate::errors::ApiError;
 use crate::router::Route;
@@ -186,6 +188,7 @@ async fn handle_request(
     {
         return Err(too_large(limit));
     }
+    let is_masked = masked_response::is_required(head, access);
     let upstream = upstream::connect(head, destination, shared).await?;
     let body = BodyForwarder {
         stream,
@@ -195,7 +198,7 @@ async fn handle_request(
         limit,
         is_upload: head.is_upload(),
     };
-    proxy_request(body, head, id).await
+    proxy_request(body, head, id, is_masked).await
 }
 
 /// Proxies one request and its response.
@@ -203,6 +206,7 @@ async fn proxy_request(
     mut body: BodyForwarder<'_>,
     head: &RequestHead,
     id: u64,
+    is_masked: bool,
 ) -> Result<NextAction, ApiError> {
     let BodyForwarder { stream, mut upstream, shared, .. } = body;
     // Send archives upstream chunked. Given a `Content-Length`, the upstream server would allocate
@@ -218,7 +222,8 @@ async fn proxy_request(
 
     let progress = Progress::default();
     let write_timeout = shared.limits.write_timeout;
-    let mut response = pin!(forward_response(upstream, stream, head, &progress, write_timeout));
+    let mut response =
+        pin!(forward_response(upstream, stream, head, &progress, write_timeout, is_masked));
     let body = async {
         let result = body.forward(head.framing, framing).await;
         progress.body_done.set(result.is_ok());
@@ -339,10 +344,11 @@ async fn forward_response(
     request: &RequestHead,
     progress: &Progress,
     write_timeout: Duration,
+    is_masked: bool,
 ) -> Result<bool, ApiError> {
     let broken = || ApiError::new(500, "the API server sent no valid response");
     let mut buffer = Vec::new();
-    let head: ResponseHead = loop {
+    let mut head: ResponseHead = loop {
         match head::parse_response(&buffer, &request.method) {
             Ok(Some((head, len))) => {
                 buffer.drain(..len);
@@ -361,10 +367,14 @@ async fn forward_response(
             Ok(0) | Err(_) => return Err(broken()),
         }
     };
+    if is_masked && head.has_json_body() {
+        buffer = masked_response::read_body(upstream, buffer, head.framing).await?;
+        head.set_content_length(buffer.len());
+    }
     progress.response_started.set(true);
     let keep_alive = request.keep_alive && head.framing.is_some() && progress.body_done.get();
     write(stream, head.to_client(keep_alive).as_bytes(), write_timeout).await?;
-    // The body is forwarded unchanged, and decoded only to find its end.
+    // From here on the body is forwarded unchanged, and decoded only to find its end.
     let (mut decoder, mut payload) = (head.framing.map(BodyDecoder::new), Vec::new());
     loop {
         write(stream, &buffer, write_timeout).await?;

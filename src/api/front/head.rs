@@ -292,6 +292,27 @@ pub(super) fn parse_response(
 }
 
 impl ResponseHead {
+    /// Whether a body follows that has the content type of JSON.
+    #[must_use]
+    pub(super) fn has_json_body(&self) -> bool {
+        let is_json =
+            |line: &str| line.to_ascii_lowercase().starts_with("content-type: application/json");
+        !matches!(self.framing, Some(Framing::None | Framing::Length(0)))
+            && self.text.lines().any(is_json)
+    }
+
+    /// Replaces the framing, for a body that the front end has rewritten.
+    pub(super) fn set_content_length(&mut self, length: usize) {
+        let is_framing = |line: &&str| {
+            let line = line.to_ascii_lowercase();
+            line.starts_with("content-length:") || line.starts_with("transfer-encoding:")
+        };
+        let kept: String =
+            self.text.split_inclusive("\r\n").filter(|line| !is_framing(line)).collect();
+        self.text = format!("{kept}Content-Length: {length}\r\n");
+        self.framing = Some(Framing::Length(length as u64));
+    }
+
     /// The head for the client.
     #[must_use]
     pub(super) fn to_client(&self, keep_alive: bool) -> String {

@@ -18,6 +18,7 @@ mod duplex;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod head;
+mod masked_response;
 mod transfer;
 mod upstream;
 

@@ -93,6 +93,10 @@ pub const RECREATED: Label<u64> = Label::new("skep.recreated");
 /// On containers: whose containers a mounted API socket lists.
 pub const API_VIEW: Label<ApiView> = Label::new("skep.api.view");
 
+/// On containers: the variables whose values the read-only socket shows. A final `*` matches the
+/// rest of a name.
+pub const VISIBLE_ENV: Label<Vec<String>> = Label::new("skep.api.visible-env");
+
 /// On containers: the ID of their node.
 pub const NODE_ID: Label<String> = Label::new("com.docker.swarm.node.id");
 

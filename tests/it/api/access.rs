@@ -29,6 +29,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("GET /v1.44/containers/json", "200", "200"),
         ("GET /services", "200", "200"),
         ("GET /containers/x/logs?stdout=1", "404", "404"),
+        ("GET /containers/x/top", "403", "404"),
         ("POST /containers/x/kill", "403", "404"),
         ("GET /containers/x/archive?path=/", "403", "404"),
         ("POST /skep/check", "403", "404"),

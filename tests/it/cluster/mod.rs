@@ -59,6 +59,7 @@ mod private_registry;
 mod prune;
 mod pull_progress;
 mod quorum;
+mod read_only_socket;
 mod recovery;
 mod secrets;
 mod setup_warnings;

@@ -109,7 +109,7 @@ fn note(name: &str, access: ApiAccess) -> Problem {
         ApiAccess::Full => {
             "root access to every node. To allow only reading, mount /var/run/docker-readonly.sock"
         }
-        ApiAccess::ReadOnly => "read access to the logs and environment of every container",
+        ApiAccess::ReadOnly => "read access to the logs and labels of every container",
     };
     Problem::new(format!(
         "Service {name} runs on a manager, where its Docker socket grants {grant}"
