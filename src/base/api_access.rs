@@ -2,6 +2,11 @@
 
 use std::path::Path;
 
+/// The group of a task's full socket, unless its service adds a group. The image of Docker's CLI
+/// has this ID for its group `docker`. Group 0 would not do, because every user without an entry in
+/// `/etc/passwd` belongs to it.
+pub const DEFAULT_SOCKET_GROUP: u32 = 2375;
+
 /// Whose containers a socket lists and reports events of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ApiView {

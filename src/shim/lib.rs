@@ -33,7 +33,6 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use skep_base::api_access::ApiAccess;
 use skep_base::id::TaskId;
 
 mod api_relay;
@@ -80,8 +79,8 @@ struct Args {
     kill_cgroup: Option<PathBuf>,
     /// `None` if the container keeps running while its node is disconnected.
     lease: Option<lease::LeaseConfig>,
-    /// The API sockets that the container mounts, each with the daemon's socket behind it.
-    api_sockets: Vec<(ApiAccess, PathBuf)>,
+    /// The API sockets that the container mounts.
+    api_sockets: Vec<api_relay::ApiSocket>,
     /// How long `runc create` and `runc start` may take.
     create_timeout: Duration,
     start_timeout: Duration,
@@ -304,7 +303,7 @@ fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Args, SetupError> {
         open_stdin: find("stdin").is_some_and(|value| value.as_bytes() == b"1"),
         awaits_client: find("await-client").is_some(),
         kill_cgroup: find("kill-cgroup").map(PathBuf::from),
-        api_sockets: api_relay::parse_args(&pairs),
+        api_sockets: api_relay::parse_args(&pairs)?,
         lease: find("lease").map(|file| parse_lease(file, &pairs)).transpose()?,
     })
 }

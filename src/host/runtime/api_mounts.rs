@@ -42,7 +42,14 @@ impl ApiMounts<'_> {
     }
 
     /// The shim's arguments for the relay sockets among `mounts`. `labels` are the container's.
-    pub(super) fn shim_args(&self, mounts: &[BindMount], labels: &Labels) -> Vec<OsString> {
+    /// The full socket belongs to the user `uid`, and to `gid` or else the default group.
+    pub(super) fn shim_args(
+        &self,
+        mounts: &[BindMount],
+        labels: &Labels,
+        uid: u32,
+        gid: Option<u32>,
+    ) -> Vec<OsString> {
         let view = label::API_VIEW.get(labels).unwrap_or(ApiView::Node);
         let is_mounted = |access: &ApiAccess| {
             let socket = self.task_dir.join(access.socket_name());
@@ -51,7 +58,13 @@ impl ApiMounts<'_> {
         let pair = |access: ApiAccess| {
             [access.socket_name().into(), self.exec_root.join(access.daemon_socket(view)).into()]
         };
-        ApiAccess::ALL.into_iter().filter(is_mounted).flat_map(pair).collect()
+        let mut args: Vec<OsString> =
+            ApiAccess::ALL.into_iter().filter(is_mounted).flat_map(pair).collect();
+        if is_mounted(&ApiAccess::Full) {
+            args.extend(["api-uid".into(), uid.to_string().into()]);
+            args.extend(gid.into_iter().flat_map(|gid| ["api-gid".into(), gid.to_string().into()]));
+        }
+        args
     }
 
     /// Which of the daemon's sockets `source` names, directly or through symbolic links.

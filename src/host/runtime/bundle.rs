@@ -409,7 +409,7 @@ mod tests {
             hostname: "host",
             rootfs: Path::new("/root"),
             cgroup: "/skep/x",
-            user: User { uid: 33, gid: 34, groups: vec![34, 44] },
+            user: User { uid: 33, gid: 34, groups: vec![34, 44], first_added_group: None },
             workdir: Path::new("/"),
             bounding: vec!["CAP_CHOWN".to_owned()],
             apparmor_profile: None,

@@ -143,14 +143,20 @@ impl Runtime {
                  (on a Raspberry Pi: add cgroup_enable=memory to cmdline.txt)"
             );
         }
-        let api_args = self.api_mounts(paths).shim_args(mounts, &spec.labels);
+        let user = resolve_user(inputs.user(), &spec.groups, dir)?;
+        let api_args = self.api_mounts(paths).shim_args(
+            mounts,
+            &spec.labels,
+            user.uid,
+            user.first_added_group,
+        );
         let config = bundle::config(&BundleInputs {
             inputs,
             host,
             hostname,
             rootfs: &paths.root(),
             cgroup: &self.cgroups.path(&id),
-            user: resolve_user(inputs.user(), &spec.groups, dir)?,
+            user,
             workdir: &workdir,
             bounding: caps::container_bounding_set(spec, self.capabilities)?,
             apparmor_profile: self.select_apparmor_profile(&spec.options)?,

@@ -18,6 +18,8 @@ pub(super) struct User {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) groups: Vec<u32>,
+    /// The first of the extra groups, which the service adds with `group_add`.
+    pub(super) first_added_group: Option<u32>,
 }
 
 /// Parses each valid line into name, id and remaining fields.
@@ -78,7 +80,7 @@ pub(super) fn resolve(
         }
     };
     let primary_group = entry.as_ref().and_then(|(_, _, fields)| fields.first()?.parse().ok());
-    let mut user = User { uid, gid: primary_group.unwrap_or(0), groups: Vec::new() };
+    let mut user = User { uid, gid: primary_group.unwrap_or(0), ..User::default() };
     match (requested_group, &entry) {
         (Some(requested), _) => user.gid = group_id(requested, group)?,
         (None, Some((name, ..))) => {
@@ -91,7 +93,9 @@ pub(super) fn resolve(
         (None, None) => {}
     }
     for name in extra_groups {
-        user.groups.push(group_id(name, group)?);
+        let gid = group_id(name, group)?;
+        user.first_added_group.get_or_insert(gid);
+        user.groups.push(gid);
     }
     user.groups.sort_unstable();
     user.groups.dedup();

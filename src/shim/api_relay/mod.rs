@@ -22,10 +22,11 @@ use nix::sys::socket::{
 };
 use nix::sys::stat::{FchmodatFlags, Mode, fchmodat};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
-use skep_base::api_access::ApiAccess;
+use nix::unistd::{Gid, Uid, chown};
+use skep_base::api_access::{ApiAccess, DEFAULT_SOCKET_GROUP};
 
 use self::connection::Connection;
-use super::{KeyValueArgs, SetupError, context};
+use super::{KeyValueArgs, SetupError, context, parse_value};
 
 /// Open connections per socket; further ones get a 503. Each takes two descriptors, and both sockets
 /// together must stay below the shim's limit of 1024.
@@ -40,10 +41,26 @@ const DAEMON_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The delay between two attempts to connect to the daemon.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The sockets that the container mounts, each with the daemon's socket to which it leads.
-pub(super) fn parse_args(pairs: &KeyValueArgs) -> Vec<(ApiAccess, PathBuf)> {
-    let find = |access: ApiAccess| Some((access, pairs.find(access.socket_name())?.into()));
-    ApiAccess::ALL.into_iter().filter_map(find).collect()
+/// A socket that the container mounts.
+#[derive(Debug)]
+pub(super) struct ApiSocket {
+    access: ApiAccess,
+    /// The daemon's socket to which it leads.
+    daemon_socket: PathBuf,
+    owner: (Uid, Gid),
+}
+
+/// The sockets that the shim's arguments ask for.
+pub(super) fn parse_args(pairs: &KeyValueArgs) -> Result<Vec<ApiSocket>, SetupError> {
+    let id = |key, default: u32| {
+        pairs.find(key).map_or(Ok(default), |text| parse_value(Some(text), key))
+    };
+    let owner =
+        (Uid::from_raw(id("api-uid", 0)?), Gid::from_raw(id("api-gid", DEFAULT_SOCKET_GROUP)?));
+    let find = |access: ApiAccess| {
+        Some(ApiSocket { access, daemon_socket: pairs.find(access.socket_name())?.into(), owner })
+    };
+    Ok(ApiAccess::ALL.into_iter().filter_map(find).collect())
 }
 
 /// The descriptors for which `poll` reported an event.
@@ -78,15 +95,12 @@ pub(super) struct ApiRelay {
 
 impl ApiRelay {
     /// Creates the sockets in `dir`. They must exist before runc mounts them.
-    pub(super) fn open_all(
-        dir: &Path,
-        sockets: &[(ApiAccess, PathBuf)],
-    ) -> Result<Vec<Self>, SetupError> {
-        let open = |(access, daemon_socket): &(ApiAccess, PathBuf)| {
+    pub(super) fn open_all(dir: &Path, sockets: &[ApiSocket]) -> Result<Vec<Self>, SetupError> {
+        let open = |socket: &ApiSocket| {
             let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
             Ok(Self {
-                listener: listen_in(dir, access.socket_name())?,
-                daemon_socket: daemon_socket.clone(),
+                listener: listen_in(dir, socket)?,
+                daemon_socket: socket.daemon_socket.clone(),
                 connections: Vec::new(),
                 retry_timer: TimerFd::new(ClockId::CLOCK_MONOTONIC, flags)?,
                 waiting_since: None,
@@ -174,15 +188,22 @@ fn stream_socket() -> nix::Result<OwnedFd> {
     socket(AddressFamily::Unix, SockType::Stream, flags, None)
 }
 
-/// Listens at `dir/name`. Every user in the container may connect. On the host, the directory admits
-/// only root.
-fn listen_in(dir: &Path, name: &str) -> nix::Result<UnixListener> {
+/// Creates a socket in `dir`. Every user in the container may connect to the read-only socket, but
+/// only its owner and group to the full one. On the host, the directory admits only root.
+fn listen_in(dir: &Path, socket: &ApiSocket) -> nix::Result<UnixListener> {
     let dir = nix::fcntl::open(dir, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
-    let path = super::short_path(&dir, name);
+    let path = super::short_path(&dir, socket.access.socket_name());
     super::unlink_if_exists(path.as_str())?;
     let listener = stream_socket()?;
     bind(listener.as_raw_fd(), &UnixAddr::new(path.as_str())?)?;
-    let mode = Mode::from_bits_truncate(0o666);
+    let mode = match socket.access {
+        ApiAccess::ReadOnly => Mode::from_bits_truncate(0o666),
+        ApiAccess::Full => {
+            let (uid, gid) = socket.owner;
+            chown(path.as_str(), Some(uid), Some(gid))?;
+            Mode::from_bits_truncate(0o660)
+        }
+    };
     fchmodat(AT_FDCWD, path.as_str(), mode, FchmodatFlags::FollowSymlink)?;
     listen(&listener, Backlog::new(BACKLOG_MAX)?)?;
     Ok(listener.into())
