@@ -173,6 +173,7 @@ fn rotate(log: &File) -> io::Result<()> {
     old.push(".1");
     let mut from = File::open(&path)?;
     let mut to = File::create(&old)?;
+    to.set_permissions(log.metadata()?.permissions())?;
     let len = from.seek(SeekFrom::End(0))?;
     from.seek(SeekFrom::Start(len.saturating_sub(FILE_BYTES_MAX)))?;
     io::copy(&mut from.take(FILE_BYTES_MAX), &mut to)?;
@@ -210,6 +211,7 @@ mod tests {
         let mut writer = OpenOptions::new().create(true).append(true).open(&path).unwrap();
         writer.write_all(&vec![b'a'; usize::try_from(FILE_BYTES_MAX).unwrap()]).unwrap();
         writer.write_all(b"b").unwrap();
+        writer.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         rotate(&writer).unwrap();
         writer.write_all(b"next\n").unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"next\n");
@@ -217,6 +219,7 @@ mod tests {
         let rotated = fs::read(&old).unwrap();
         assert_eq!(u64::try_from(rotated.len()).unwrap(), FILE_BYTES_MAX);
         assert_eq!(rotated.last(), Some(&b'b'));
+        assert_eq!(fs::metadata(&old).unwrap().mode() & 0o777, 0o600);
         fs::remove_file(&path).unwrap();
         fs::remove_file(&old).unwrap();
     }

@@ -12,6 +12,7 @@ use crate::client::{Payload, encode};
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::output::atomic_file::AtomicFile;
+use crate::output::private_stdout;
 use crate::output::progress_bar::ProgressBar;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -27,6 +28,9 @@ pub(crate) fn run(args: &Save, ctx: &Context) -> Result<(), CliError> {
         query.push(platform_parameter(platform)?);
     }
     let file = path.map(AtomicFile::create).transpose()?;
+    if file.is_none() {
+        private_stdout::restrict()?;
+    }
     // `Stdout` would search the archive for line ends.
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);
     let request = format!("/images/get?{}", query.join("&"));

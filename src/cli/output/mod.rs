@@ -6,6 +6,7 @@ pub(crate) mod atomic_file;
 pub(crate) mod cause;
 pub(crate) mod format;
 pub(super) mod log_stream;
+pub(crate) mod private_stdout;
 pub(crate) mod progress_bar;
 pub(crate) mod pull_progress;
 pub(crate) mod schedule;

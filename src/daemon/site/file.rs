@@ -3,17 +3,30 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use skep_base::escape;
 use skep_host::peers::{is_host_name, resolve};
+use skep_host::site::private_file::make_private;
 use skep_model::problem::Problem;
 use skep_model::site::file::{FILE_BYTES_MAX, SiteFile, SiteFileError};
 
 /// The time between two lookups of the host names. Their machines may not exist yet.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// As [`read`], after closing the file to other users. A file with a syntax error is closed too,
+/// because it may still have a valid key.
+pub(super) fn protect_and_read(path: &Path, exec_root: &Path) -> Result<Option<SiteFile>, Problem> {
+    if path.is_file()
+        && let Err(error) = make_private(path, exec_root)
+    {
+        let cause = format!("cannot close the site file {path:?} to other users: {error}");
+        let remedy = "Put it on a partition where it can have the mode 600, and run";
+        return Err(Problem::new(cause).separated_by(". ").run(remedy, "systemctl restart skep"));
+    }
+    read(path)
+}
 
 /// `None` if this machine has no site file.
 pub(crate) fn read(path: &Path) -> Result<Option<SiteFile>, Problem> {
@@ -45,16 +58,8 @@ pub(crate) fn read(path: &Path) -> Result<Option<SiteFile>, Problem> {
 }
 
 fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
-    let metadata = fs::metadata(path)?;
-    if !metadata.is_file() {
+    if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
-    }
-    if metadata.mode() & 0o044 != 0 {
-        log::warn!(
-            "every user who can read {} can become root on the site: give it the mode 600, or mount \
-             a FAT partition with fmask=0077",
-            path.display()
-        );
     }
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;

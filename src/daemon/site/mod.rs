@@ -50,7 +50,8 @@ const STATUS_TIMEOUT_SECS: u64 = 1;
 /// # Errors
 /// If another machine is the same node.
 pub(crate) fn start(path: &Path, shared: &Arc<Shared>) -> Result<(), Fatal> {
-    let Some(file) = file::read(path).transpose() else { return Ok(()) };
+    let exec_root = &shared.host.proxy_config.exec_root;
+    let Some(file) = file::protect_and_read(path, exec_root).transpose() else { return Ok(()) };
     let seed = random_seed()?;
     let mut driver = match file.and_then(|file| Driver::open(file, seed, shared)) {
         Ok(driver) => driver,

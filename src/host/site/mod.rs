@@ -7,6 +7,7 @@
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
+pub mod private_file;
 mod seal;
 
 use std::collections::VecDeque;

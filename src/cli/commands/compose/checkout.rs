@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown, lchown};
 use std::path::{Path, PathBuf};
 
 use skep_base::{base64, escape};
@@ -135,14 +135,15 @@ fn write(path: &Path, bytes: &[u8], is_executable: bool) -> Result<(), CliError>
     target.commit()
 }
 
-/// For root, returns the owner of the nearest existing directory, who also gets the new ones.
+/// Creates the missing directories above a file. They are private, because the original folder may
+/// have been. For root, returns the owner of the nearest existing directory, who gets the new ones.
 fn create_parent(path: &Path) -> io::Result<Option<(u32, u32)>> {
     let parent = path.parent().unwrap_or(path);
     if let Ok(found) = parent.metadata() {
         return Ok(nix::unistd::geteuid().is_root().then(|| (found.uid(), found.gid())));
     }
     let owner = create_parent(parent)?;
-    fs::create_dir(parent)?;
+    fs::DirBuilder::new().mode(0o700).create(parent)?;
     lchown(parent, owner.map(|it| it.0), owner.map(|it| it.1)).map(|()| owner)
 }
 

@@ -1,5 +1,7 @@
 //! `compose config`. It needs no daemon.
 
+use std::io::Write;
+
 use skep_base::collections::BTreeMap;
 use skep_base::escape;
 use skep_compose::load::{Need, remove_unused};
@@ -13,6 +15,7 @@ use crate::context::Context;
 use crate::deploy::load::{LoadOptions, parse_format};
 use crate::deploy::select::{check_keys, load_project};
 use crate::error::CliError;
+use crate::output::atomic_file::AtomicFile;
 use crate::output::table;
 
 pub(super) fn run(
@@ -48,7 +51,13 @@ pub(super) fn run(
         None => print(project, format, !args.no_interpolate),
     };
     match args.output.clone() {
-        Some(path) => std::fs::write(&path, text).map_err(|source| CliError::File { path, source }),
+        // The file is private, because the text has the values of `.env`.
+        Some(path) => {
+            let output = AtomicFile::create(&path)?;
+            let written = output.file().write_all(text.as_bytes());
+            written.map_err(|source| CliError::File { path, source })?;
+            output.commit()
+        }
         None => ctx.print(&text),
     }
 }

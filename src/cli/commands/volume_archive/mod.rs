@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::error::{CliError, error_line, plain};
 use crate::export_stream::ExportStream;
 use crate::output::atomic_file::AtomicFile;
+use crate::output::private_stdout;
 use crate::output::progress_bar::ProgressBar;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -36,6 +37,9 @@ pub(super) fn export(args: &Export, ctx: &Context) -> Result<(), CliError> {
         error_line(&format!("WARNING: {}", target.problem))?;
     }
     let file = path.map(AtomicFile::create).transpose()?;
+    if file.is_none() {
+        private_stdout::restrict()?;
+    }
     // `Stdout` would search the archive for line ends.
     let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(CliError::Output)?);
     let request = format!(

@@ -102,7 +102,7 @@ pub(crate) fn staging_name(operation: &str, name: &DataName) -> String {
 
 /// Creates a private directory, or keeps the one that an earlier call has created.
 pub(crate) fn create_staging(path: &Path) -> Result<(), DataError> {
-    path.parent().map_or(Ok(()), create_user_dir)?;
+    create_private_parents(path)?;
     let is_own = |found: fs::Metadata| {
         found.is_dir()
             && (found.uid() == nix::unistd::geteuid().as_raw()
@@ -125,9 +125,19 @@ fn owner_of_new_file(path: &Path) -> Option<u32> {
 
 /// Creates a missing directory and its parents, with the owner of the directory above them.
 pub(crate) fn create_user_dir(path: &Path) -> Result<(), DataError> {
+    create_with_parents_owner(path, 0o755)
+}
+
+/// Creates the missing directories above a copy. They are private, because a private directory
+/// above the original may be all that protects its files. A mount does not depend on their modes.
+fn create_private_parents(path: &Path) -> Result<(), DataError> {
+    path.parent().map_or(Ok(()), |parent| create_with_parents_owner(parent, 0o700))
+}
+
+fn create_with_parents_owner(path: &Path, mode: u32) -> Result<(), DataError> {
     let Some(parent) = path.parent().filter(|_| !path.exists()) else { return Ok(()) };
-    create_user_dir(parent)?;
-    create_dir(path, 0o755)?;
+    create_private_parents(path)?;
+    create_dir(path, mode)?;
     let owned = parent.metadata().and_then(|it| lchown(path, Some(it.uid()), Some(it.gid())));
     log_err!(warn, owned, "cannot set the owner of {path:?}");
     sync_dir(parent)

@@ -11,6 +11,7 @@ mod checksums;
 mod deploy_rounds;
 mod destinations;
 mod edits;
+mod file_modes;
 mod fixture;
 mod interruptions;
 mod local_commands;

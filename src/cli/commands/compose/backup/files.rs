@@ -375,6 +375,9 @@ impl Staged {
     }
 
     pub(super) fn merge(self) -> Result<(), CliError> {
+        report(
+            super::folder_mode::restrict(&self.target, &self.root).map_err(failed(&self.target)),
+        );
         for old in &self.replaced {
             set_aside(old)?;
         }

@@ -29,6 +29,7 @@ mod differences;
 mod earlier;
 mod files;
 mod folder;
+mod folder_mode;
 mod images;
 mod options;
 mod overrides;
