@@ -36,6 +36,7 @@ pub mod local_data;
 pub mod local_volume;
 pub mod name;
 pub mod network;
+pub mod network_options;
 pub mod node;
 pub mod object;
 pub mod payload;

@@ -12,6 +12,7 @@
     reason = "tests use the host directly and panic on failure"
 )]
 
+mod access;
 mod api;
 mod api_socket;
 mod archive;

@@ -19,6 +19,7 @@ pub mod service_request;
 pub(crate) mod service_spec;
 pub(crate) mod swarm;
 pub(crate) mod task;
+mod unenforced;
 pub(super) mod validate;
 
 use skep_base::time::Span;

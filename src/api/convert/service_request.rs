@@ -13,7 +13,7 @@ use skep_model::spec_check::ValidSpec;
 use super::node::LOG_DRIVERS;
 use super::service_spec;
 use super::validate::invalid;
-use super::{as_written, service};
+use super::{as_written, service, unenforced};
 use crate::errors::ApiError;
 
 /// The options of the supported log drivers that have an effect.
@@ -29,6 +29,7 @@ pub fn parse(
     warnings: &mut Vec<Problem>,
 ) -> Result<ValidSpec, ApiError> {
     let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
+    unenforced::check(&written, view)?;
     let normalised = service::normalised_spec(&spec);
     let is_legacy = written.task_template.networks.is_empty() && !written.networks.is_empty();
     let networks =
@@ -95,7 +96,7 @@ fn container_warnings(container: &ContainerSpec) -> Vec<String> {
     let mut profiles =
         container.privileges.iter().flat_map(|it| it.seccomp.iter().chain(&it.app_armor));
     if profiles.any(|it| !it.profile.is_empty()) {
-        warnings.push("a security Profile has no effect unless its Mode is \"custom\"".to_owned());
+        warnings.push("the custom security Profile has no effect: remove it".to_owned());
     }
     warnings
 }

@@ -9,6 +9,7 @@ use skep_model::engine::network as json;
 use skep_model::error_code::ErrorCode;
 use skep_model::event::Kind;
 use skep_model::network::{HOST, Network, NetworkSpec, PREDEFINED, Subnet, SubnetError};
+use skep_model::network_options::check_driver_option;
 use skep_model::problem::Problem;
 
 use super::prune::{self, PruneFilter};
@@ -74,6 +75,9 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         return Err(ApiError::new(403, text));
     }
     check_kind(&body)?;
+    for (key, value) in &body.options {
+        check_driver_option(key, value).map_err(ApiError::invalid)?;
+    }
     if let SwarmState::Active { manager: false, .. } = engine.swarm() {
         return Err(ApiError::new(
             403,

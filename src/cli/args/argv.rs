@@ -392,7 +392,12 @@ impl Flags {
                     .get(1..)
                     .ok_or_else(|| invalid(format!("flag needs an argument: {flag}")));
             }
-            Rule::Ignored | Rule::IgnoredWithValue => {}
+            Rule::Disables(advice)
+                if value.is_some_and(|text| parse::value::boolean(text) != Ok(true)) =>
+            {
+                return Err(invalid(format!("{flag} cannot be turned off: {advice}")));
+            }
+            Rule::Ignored | Rule::IgnoredWithValue | Rule::Disables(_) => {}
             Rule::Unsupported => {
                 return Err(invalid(format!(
                     "{flag} is a Docker flag that skep does not support yet"

@@ -13,6 +13,9 @@ pub(crate) enum Rule {
     /// It has no effect on what Docker does either.
     Ignored,
     IgnoredWithValue,
+    /// It turns off a protection that skep lacks. With the value `false` it asks for that
+    /// protection, and is refused with this advice.
+    Disables(&'static str),
     Unsupported,
 }
 
@@ -63,7 +66,11 @@ const FLAGS: [(&str, &str, Rule); 36] = [
     (CREATING, "net", Rule::Renamed("network")),
     (CREATING, "net-alias", Rule::Renamed("network-alias")),
     (CREATING, "kernel-memory", Rule::IgnoredWithValue),
-    ("container run,container create,image pull,pull", "disable-content-trust", Rule::Ignored),
+    (
+        "container run,container create,image pull,pull",
+        "disable-content-trust",
+        Rule::Disables("skep verifies no image signatures; name the image by its digest"),
+    ),
     (
         CREATING,
         "annotation attach a blkio-weight cgroup-parent cidfile cpu-period cpu-quota cpuset-cpus \

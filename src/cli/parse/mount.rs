@@ -90,7 +90,7 @@ fn set_option(mount: &mut Mount, key: &str, value: &str) -> Result<bool, String>
             tmpfs(mount).size_bytes = value::bytes(value).map_err(|_error| invalid())?
         }
         "tmpfs-mode" => {
-            tmpfs(mount).mode = u32::from_str_radix(value, 8).map_err(|_error| invalid())?;
+            tmpfs(mount).set_mode(u32::from_str_radix(value, 8).map_err(|_error| invalid())?);
         }
         _ => return Ok(false),
     }

@@ -33,6 +33,8 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> Option<Build>
     build.context_services =
         field.text_map("additional_contexts").into_values().filter_map(full_name).collect();
     build.flags = flags(scope, &field, &build.context);
+    // Any other isolation would confine the build more than the builder's default does.
+    field.choice("isolation", &["default"]);
     field.list("secrets").iter().for_each(|it| add_secret(scope, it, &mut build));
     for (_, other) in
         field.children().iter().filter(|it| !it.1.was_read() && !it.0.starts_with("x-"))

@@ -100,7 +100,7 @@ impl Builder<'_> {
         // The short syntax allows the options of a bind on a volume, and the reverse.
         for other in ["volume", "bind", "tmpfs"].into_iter().filter(|other| *other != kind) {
             if let Some(options) = item.get(other).filter(|it| !it.children().is_empty()) {
-                options.ignore(&format!("these options do not apply to a {kind} mount"));
+                report_misplaced(&options, kind);
             }
         }
         match kind {
@@ -207,6 +207,21 @@ impl Builder<'_> {
     }
 }
 
+/// Reports the options of a mount type other than `kind`. One that restricts access is an error.
+fn report_misplaced(options: &Field<'_>, kind: &str) {
+    let restricts_access = |(key, option): &(&str, Field<'_>)| match *key {
+        "subpath" | "mode" => true,
+        "recursive" => matches!(option.node.as_str(), Some("disabled" | "readonly")),
+        _ => false,
+    };
+    match options.children().into_iter().find(restricts_access) {
+        Some((key, _)) => options.refuse(format!(
+            "`{key}` does not apply to a {kind} mount: remove it, or change the mount's type"
+        )),
+        None => options.ignore(&format!("these options do not apply to a {kind} mount")),
+    }
+}
+
 /// Parses `PATH[:OPTION,…]`.
 fn short_tmpfs(text: &str) -> Result<Mount, String> {
     let (target, list) = text.split_once(':').unwrap_or((text, ""));
@@ -218,7 +233,7 @@ fn short_tmpfs(text: &str) -> Result<Mount, String> {
             Some(("size", size)) if !size.ends_with('%') => {
                 options.size_bytes = parse_ram(size).map_err(|e| e.to_string())?
             }
-            Some(("mode", mode)) => options.mode = octal(mode)?,
+            Some(("mode", mode)) => options.set_mode(octal(mode)?),
             Some((key, value)) => options.options.push(vec![key.to_owned(), value.to_owned()]),
             None if matches!(option, "ro" | "rw") => mount.read_only = option == "ro",
             None => options.options.push(vec![option.to_owned()]),

@@ -9,6 +9,7 @@ use skep_model::engine::task::NetworkAttachmentConfig;
 use skep_model::label;
 use skep_model::name::Name;
 use skep_model::network::Subnet;
+use skep_model::network_options::check_driver_option;
 
 use super::field::Field;
 use super::{Scope, addresses, sharing};
@@ -89,11 +90,25 @@ pub(super) fn attachments(
             aliases.clear();
         }
         let aliases = aliases.into_iter().collect();
-        let driver_opts = settings.text_map("driver_opts");
+        let accepted = driver_options(&settings).into_iter();
+        let driver_opts = accepted
+            .filter_map(|(key, option)| Some((key.to_owned(), option.as_text()?)))
+            .collect();
         let ipv4_address = addresses::parse(&settings, &definition);
         attachments.push(NetworkAttachmentConfig { target, aliases, driver_opts, ipv4_address });
     }
     attachments
+}
+
+/// The `driver_opts` of a network or an attachment. One that restricts access is an error, and is
+/// left out.
+fn driver_options<'a>(parent: &Field<'a>) -> Vec<(&'a str, Field<'a>)> {
+    let mut options = parent.get("driver_opts").map(|it| it.entries()).unwrap_or_default();
+    options.retain(|(key, option)| {
+        let checked = check_driver_option(key, &option.as_text().unwrap_or_default());
+        checked.map_err(|problem| option.error(problem)).is_ok()
+    });
+    options
 }
 
 /// Puts a service's networks in the order of its interfaces. The first has the default route.
@@ -134,7 +149,14 @@ pub(super) fn ports(service: &Field<'_>, networks: &[NetworkAttachmentConfig]) -
     if let Some(network) = unpublished
         && let Some(ports) = service.get("ports")
     {
-        ports.ignore(&format!("the network {:?} has no published ports", network.target));
+        if network.target == "host" && service.list("ports").iter().any(has_listen_address) {
+            ports.refuse(
+                "skep cannot restrict a port to one address on the network \"host\": remove \
+                 network_mode, or remove `ports` and make the program listen on that address",
+            );
+        } else {
+            ports.ignore(&format!("the network {:?} has no published ports", network.target));
+        }
         return Vec::new();
     }
     let mut ports = Vec::new();
@@ -162,6 +184,13 @@ pub(super) fn ports(service: &Field<'_>, networks: &[NetworkAttachmentConfig]) -
     ports
 }
 
+/// Whether a port is restricted to one address or one interface of its node.
+fn has_listen_address(port: &Field<'_>) -> bool {
+    let address = port.text("host_ip").unwrap_or_default();
+    let interface = port.get("x-skep").and_then(|it| it.text("interface")).unwrap_or_default();
+    !matches!(address.as_str(), "" | "0.0.0.0" | "::") || !interface.is_empty()
+}
+
 fn published(field: &Field<'_>) -> Option<u32> {
     field.parse(|text| {
         let first = text.split('-').next().filter(|first| !first.is_empty()).unwrap_or("0");
@@ -176,10 +205,15 @@ fn published(field: &Field<'_>) -> Option<u32> {
 pub(super) fn define(scope: &Scope<'_>, key: &str) -> Option<Network> {
     let (field, name) = scope.definition("networks", key)?;
     let external = field.flag("external");
+    let options = driver_options(&field);
     if external || NETWORK_MODES.contains(&name.as_str()) {
-        // These describe the existing network.
+        // These describe the existing network. The plan checks that it is internal, if it must be.
         field.skip();
-        let request = NetworkCreate { name, ..NetworkCreate::default() };
+        let internal = field.flag("internal");
+        if internal && matches!(name.as_str(), "host" | "bridge") {
+            field.error(format!("the network {name:?} cannot be internal: give it another name"));
+        }
+        let request = NetworkCreate { name, internal, ..NetworkCreate::default() };
         let network = Network { origin: field.origin(), external, request };
         return Some(network).filter(|it| !NETWORK_MODES.contains(&it.request.name.as_str()));
     }
@@ -214,7 +248,7 @@ pub(super) fn define(scope: &Scope<'_>, key: &str) -> Option<Network> {
         label::PROJECT.set(&mut request.labels, scope.stack);
         label::NETWORK.set(&mut request.labels, key);
     }
-    for (key, option) in field.get("driver_opts").map(|it| it.entries()).unwrap_or_default() {
+    for (key, option) in options {
         if key == "encrypted" {
             request.options.insert(key.to_owned(), option.as_text().unwrap_or_default());
         } else {

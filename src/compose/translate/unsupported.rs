@@ -6,7 +6,8 @@ use skep_model::problem::Problem;
 use super::field::Field;
 use crate::node::Value;
 
-/// Keys that do not change what an application does, and why they have no effect.
+/// Keys that neither change what an application does nor restrict access, and why they have no
+/// effect.
 const IGNORED_KEYS: &[(&[&str], &str)] = &[
     (&["develop", "attach"], "it applies only to Docker Compose's own commands"),
     (&["annotations"], "skep passes no annotations to the runtime; use labels"),
@@ -14,14 +15,13 @@ const IGNORED_KEYS: &[(&[&str], &str)] = &[
     (&["oom_kill_disable"], "use oom_score_adj to protect a service"),
     (&["cpuset", "cpu_count", "cpu_percent"], "limit a service's CPU time with cpus"),
     (&["blkio_config", "storage_opt"], "skep does not limit disk use"),
-    (&["cgroup_parent"], "skep places containers in its own cgroup"),
     (&["selinux"], "skep does not relabel files for SELinux"),
     (&["priority", "gw_priority"], "a task of a stack has one interface"),
     (&["app_protocol"], "the routing mesh treats all protocols alike"),
     (&["pull_refresh_after"], "set pull_policy to always, or run 'skep compose pull'"),
 ];
 
-/// Keys that change what an application does, and the remedy.
+/// Keys that change what an application does or restrict access, and the remedy.
 const REJECTED_KEYS: &[(&[&str], &str)] = &[
     (
         &["link_local_ips", "aux_addresses"],
@@ -42,6 +42,11 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
     (
         &["pre_start"],
         "not supported: make the command a service, and depend on its successful completion",
+    ),
+    (
+        &["cgroup_parent"],
+        "skep keeps containers in its own cgroup, so the rules of that one would not apply: remove \
+         the key, and use cpus, mem_limit or pids_limit",
     ),
     (&["use_api_socket"], "not supported: mount the socket under `volumes` instead"),
 ];

@@ -1,6 +1,9 @@
 //! The keys of Docker's `daemon.json` that skep accepts with a warning, and does not apply.
 //!
-//! They include `hosts` and `exec-root`, because clients find the socket without reading the file.
+//! `restrictions.rs` refuses the values of these keys that would restrict access.
+//!
+//! The keys include `hosts` and `exec-root`, because clients find the socket without reading the
+//! file.
 
 /// Groups of keys, each with the advice for its warning.
 const IGNORED: [(&str, &str); 8] = [

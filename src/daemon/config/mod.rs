@@ -7,6 +7,7 @@ mod docker_keys;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod json;
+mod restrictions;
 mod settings;
 #[cfg(test)]
 mod tests;

@@ -7,7 +7,7 @@ use skep_base::nearest::nearest;
 use skep_host::images::ProxyConfig;
 
 use super::json::{Node, Problem, Value};
-use super::{Config, docker_keys};
+use super::{Config, docker_keys, restrictions};
 use crate::options;
 
 /// The keys that skep applies, and the flags that override them.
@@ -46,6 +46,9 @@ impl Setting<'_> {
         args: &[String],
     ) -> Result<Option<Problem>, Problem> {
         let ignored = |reason: &str| Ok(Some(self.problem(&format!("ignored: {reason}"))));
+        if let Some(reason) = restrictions::refusal(self.key, &self.node.value) {
+            return Err(self.problem(&reason));
+        }
         if let Some(advice) = docker_keys::advice(self.key) {
             return ignored(&format!("skep does not implement this Docker setting ({advice})"));
         }

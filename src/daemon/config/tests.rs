@@ -141,3 +141,27 @@ fn data_root_neither_uses_dockers_nor_abandons_cluster_state() {
     assert!(load("").unwrap_err().contains("holds Docker's data"));
     fs::remove_dir_all(dir).unwrap();
 }
+
+#[test]
+fn a_docker_setting_that_restricts_access_is_refused() {
+    let icc =
+        |value| format!(r#"{{"bridge": {{"com.docker.network.bridge.enable_icc": "{value}"}}}}"#);
+    for (key, refused, accepted) in [
+        ("icc", "false", "true"),
+        ("ip-masq", "false", "true"),
+        ("bridge", r#""none""#, r#""docker0""#),
+        ("ip", r#""127.0.0.1""#, r#""0.0.0.0""#),
+        ("no-new-privileges", "true", "false"),
+        ("userns-remap", r#""default""#, r#""""#),
+        ("seccomp-profile", r#""/etc/strict.json""#, r#""unconfined""#),
+        ("selinux-enabled", "true", "false"),
+        ("default-runtime", r#""runsc""#, r#""nvidia""#),
+        ("cgroup-parent", r#""jail.slice""#, "null"),
+        ("authorization-plugins", r#"["opa"]"#, "[]"),
+        ("default-network-opts", &icc("false"), &icc("true")),
+    ] {
+        let error = load(&format!("{{\"{key}\": {refused}}}")).unwrap_err();
+        assert!(error.starts_with(&format!("f:1: \"{key}\": skep cannot enforce")), "{error}");
+        assert_eq!(load(&format!("{{\"{key}\": {accepted}}}")).unwrap().warnings.len(), 1);
+    }
+}

@@ -45,7 +45,11 @@ pub(super) struct VolumeCopyUp {
 impl BindMount {
     /// A bind mount of a host file or directory, with private propagation.
     pub(super) fn bind(source: &Path, target: &str, read_only: bool) -> Self {
-        let access = if read_only { "ro" } else { "rw" };
+        Self::with_access(source, target, if read_only { "ro" } else { "rw" })
+    }
+
+    /// `access` is the mount option `rw`, `ro` or `rro`.
+    fn with_access(source: &Path, target: &str, access: &str) -> Self {
         Self {
             target: normalize_target(target),
             kind: "bind",
@@ -169,16 +173,18 @@ fn user_mount(
                 DataName::new(name)
             };
             let source = volumes.ensure(&name, labels, &mount.driver_options)?;
+            // A volume with the option `rbind` has submounts.
+            let access = access(mount.read_only, false, supports_rro);
             if subpath.is_empty() {
                 if !no_copy {
                     copy_ups.push(VolumeCopyUp { volume: name, target: target.clone() });
                 }
             } else {
                 let subpath = Subpath::resolve(mount, name, source, subpath)?;
-                let bind = BindMount::bind(&subpath.host_path(), &target, mount.read_only);
+                let bind = BindMount::with_access(&subpath.host_path(), &target, access);
                 return Ok(BindMount { subpath: Some(subpath), ..bind });
             }
-            Ok(BindMount::bind(&source, &target, mount.read_only))
+            Ok(BindMount::with_access(&source, &target, access))
         }
         MountKind::Tmpfs { size_bytes, mode } => {
             let mut options: Vec<String> =

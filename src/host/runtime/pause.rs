@@ -279,7 +279,9 @@ impl Runtime {
             mount["source"].as_str().is_some_and(|source| Path::new(source).starts_with(&data))
         };
         let is_read_only = |mount: &Value| {
-            mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == "ro"))
+            mount["options"]
+                .as_array()
+                .is_some_and(|all| all.iter().any(|it| it == "ro" || it == "rro"))
         };
         let mounts = bundle["mounts"].as_array().into_iter().flatten();
         if name.is_bind() {

@@ -219,3 +219,14 @@ engine! {
         always { path_on_host: String, path_in_container: String, cgroup_permissions: String }
     }
 }
+
+impl TmpfsOptions {
+    /// Sets the permissions of the tmpfs. In the field `Mode`, 0 selects the default of 1777, so
+    /// that mode becomes a mount option.
+    pub fn set_mode(&mut self, mode: u32) {
+        self.mode = mode;
+        if mode == 0 {
+            self.options.push(vec!["mode".to_owned(), "0".to_owned()]);
+        }
+    }
+}

@@ -170,10 +170,16 @@ fn compare(
     diagnostics: &mut Diagnostics,
 ) -> Option<&'static str> {
     let Network { origin, request, external } = network;
+    let name = &request.name;
     if *external {
+        if request.internal && !existing.internal {
+            let message = Problem::new(format!("the external network {name:?} is not internal"))
+                .about(name)
+                .advise("create it again with --internal, or remove `internal`");
+            origin.error(diagnostics, message);
+        }
         return None;
     }
-    let name = &request.name;
     let pool = request.ipam.as_ref().and_then(|ipam| ipam.config.first());
     let differs = |desired: &str, current: &str| !desired.is_empty() && desired != current;
     let pool_differs = pool.zip(existing.ipam.config.first()).is_some_and(|(desired, current)| {
