@@ -227,6 +227,8 @@ routes! {
     VolumeRelease(&'a str): Full,
     /// `GET /skep/data`, which Docker does not have
     DataStatus: Peer,
+    /// `POST /skep/accept-disk`, which Docker does not have
+    DiskAccept: Peer,
     /// `PUT /skep/configuration`, which Docker does not have
     ConfigurationMerge: Peer,
     /// `POST /skep/configuration`
@@ -430,6 +432,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("secrets", rest) => Route::PayloadUpdate(Secret, name_before(rest, "update")?),
         ("configs", rest) => Route::PayloadUpdate(Config, name_before(rest, "update")?),
         ("skep", "registry-auth") => Route::RegistryAuthUpdate,
+        ("skep", "accept-disk") => Route::DiskAccept,
         ("skep", "bind-claims") => Route::BindClaim,
         ("skep", "configuration") => Route::ConfigurationBaseline,
         ("skep", "volume-moves") => Route::VolumeMoveStart,

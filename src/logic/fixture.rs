@@ -36,6 +36,7 @@ pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
         as_written: Default::default(),
         stopped: false,
         schedule: None,
+        data_guards: Default::default(),
         task: TaskSpec {
             container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
             resources: Resources::default(),

@@ -185,6 +185,7 @@ fn service_spec(mode: Mode) -> ServiceSpec {
         as_written: Default::default(),
         stopped: false,
         schedule: None,
+        data_guards: Default::default(),
     }
 }
 

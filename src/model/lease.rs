@@ -31,8 +31,8 @@ use super::task::{LEASE, LEASE_GRACE_MAX, LEASE_GRACE_SHIM, LEASE_MARGIN, Task};
 /// The feature level that an extended lease needs.
 pub const EXTENDED_LEVEL: u32 = 11;
 
-/// The label in [`Task::service_labels`] of a task whose data fails over automatically. Its value
-/// is `true` for a short lease, and `stop_after` for an extended one.
+/// The label in [`Task::service_labels`] of a task whose data fails over automatically, or that is
+/// the only writer to shared storage. Its value is `true` for a short lease, and `stop_after` for an extended one.
 pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
 
 /// The feature level at which scheduled runs get an extended lease.
@@ -158,7 +158,7 @@ impl Task {
         self.lease().is_some_and(Lease::is_extended)
     }
 
-    /// The lease that the task has because of a standby.
+    /// The lease that the task has because of a standby or of shared storage.
     pub fn standby_lease(&self) -> Option<Lease> {
         let stop_after = parse_span(self.service_labels.get(LABEL_FENCED)?);
         Some(stop_after.map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)))

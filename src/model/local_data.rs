@@ -71,6 +71,14 @@ pub fn parse_volume_name(name: &str, service: &str) -> Option<(String, u64)> {
     (path_volume_name(service, &path, slot) == name).then_some((path, slot))
 }
 
+/// Whether a path in a container is meant for caches, logs or temporary files. A directory such as
+/// `/var/lib/db/log` is not, because it may hold a write-ahead log.
+fn is_disposable(path: &str) -> bool {
+    const TREES: [&str; 5] = ["/run", "/tmp", "/var/log", "/var/run", "/var/tmp"];
+    TREES.iter().any(|tree| std::path::Path::new(path).starts_with(tree))
+        || path.split('/').any(|name| matches!(name, "cache" | ".cache"))
+}
+
 impl Task {
     /// Whether the node keeps the paths that the image declares as `VOLUME` in named volumes. The
     /// task of an older leader has no label, and counts as a single replica if it is the first.
@@ -82,11 +90,13 @@ impl Task {
     }
 
     /// The mount that keeps a path which the image declares, unless the task has one at that path.
+    /// Outside a stack, a disposable path is not kept, so that it does not pin the service.
     #[must_use]
     pub fn image_mount(&self, path: &str) -> Option<Mount> {
         let (target, mounts) = (clean_path(path), &self.spec.container.mounts);
         let is_valid = target != "/" && target.split('/').all(|part| part != "..");
-        if !is_valid || mounts.iter().any(|it| clean_path(&it.target) == target) {
+        let is_dropped = is_disposable(&target) && !label::STACK.is_set(&self.service_labels);
+        if !is_valid || is_dropped || mounts.iter().any(|it| clean_path(&it.target) == target) {
             return None;
         }
         let name = path_volume_name(self.service_name.as_str(), &target, self.slot);
@@ -108,6 +118,15 @@ impl Mount {
             MountKind::Tmpfs { .. } => return None,
         };
         path.starts_with('/').then(|| DataName::new(clean_path(path)))
+    }
+
+    /// Whether the task writes to NFS or a similar volume, and the user allows no second writer.
+    #[must_use]
+    pub fn writes_to_server(&self) -> bool {
+        let MountKind::Volume { labels, .. } = &self.kind else { return false };
+        !self.read_only
+            && crate::volume::is_on_server(&self.driver_options)
+            && label::SHAREABLE.get(labels) != Some(true)
     }
 
     /// Whether this is the mount of [`Task::image_mount`].
@@ -136,6 +155,16 @@ impl ContainerSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_caches_logs_and_temporary_files_are_disposable() {
+        for path in ["/cache", "/var/cache/nginx", "/root/.cache", "/tmp", "/var/log/app"] {
+            assert!(is_disposable(path), "{path}");
+        }
+        for path in ["/data", "/var/lib/db/log", "/runner", "/var/lib/cachet"] {
+            assert!(!is_disposable(path), "{path}");
+        }
+    }
 
     #[test]
     fn a_volume_name_gives_its_path_back() {

@@ -131,6 +131,8 @@ impl Wait {
         }
         let (name, cause) = unquote(err).unwrap_or_default();
         let mismatch = match cause {
+            _ if cause.starts_with(" is no longer on the disk ") => Mismatch::OtherDisk,
+            _ if cause.starts_with(" may have been rescued ") => Mismatch::AfterDiskError,
             _ if cause.starts_with(" is no longer on ") => Mismatch::Missing,
             _ if cause.starts_with(" has a standby ") => Mismatch::Unconfirmed,
             _ => Mismatch::Outdated,
@@ -342,7 +344,13 @@ mod tests {
     #[test]
     fn a_wait_decodes_with_any_name() {
         for name in ["db", "/a\" is no longer on \\", "/it's\t\r\n\u{7f}/a\u{308}ä"] {
-            for mismatch in [Mismatch::Missing, Mismatch::Outdated, Mismatch::Unconfirmed] {
+            for mismatch in [
+                Mismatch::Missing,
+                Mismatch::Outdated,
+                Mismatch::Unconfirmed,
+                Mismatch::OtherDisk,
+                Mismatch::AfterDiskError,
+            ] {
                 let wait = Wait::Data { name: name.into(), mismatch };
                 assert_eq!(
                     Wait::decode(

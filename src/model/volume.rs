@@ -18,14 +18,23 @@ pub const NODE_VOLUMES_MAX: usize = 512;
 /// The most claims on one volume. Those of removed services are dropped first.
 pub const CLAIMS_MAX: usize = 256;
 
-/// File system types whose data is remote or volatile.
-const NON_LOCAL_TYPES: [&str; 9] =
-    ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p", "tmpfs", "ramfs"];
+/// File system types whose data is on a server.
+const SERVER_TYPES: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"];
+
+/// File system types whose data is in memory.
+const MEMORY_TYPES: [&str; 2] = ["tmpfs", "ramfs"];
+
+/// Whether a volume with these local-driver options keeps its data on a server.
+#[must_use]
+pub(crate) fn is_on_server(driver_options: &Labels) -> bool {
+    driver_options.get("type").is_some_and(|kind| SERVER_TYPES.contains(&kind.as_str()))
+}
 
 /// Whether a volume with these local-driver options keeps its data on its node.
 #[must_use]
 pub fn is_node_local(driver_options: &Labels) -> bool {
-    driver_options.get("type").is_none_or(|kind| !NON_LOCAL_TYPES.contains(&kind.as_str()))
+    !is_on_server(driver_options)
+        && driver_options.get("type").is_none_or(|kind| !MEMORY_TYPES.contains(&kind.as_str()))
 }
 
 /// Whether a volume has a generated name: 64 hexadecimal digits, as in Docker.

@@ -16,13 +16,16 @@ use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::Since;
 
 use crate::data_name::DataName;
-use crate::problem::Problem;
+use crate::problem::{Problem, argument};
 
 /// The feature level from which claims name a copy, and cover bind mounts.
 pub const LEVEL: u32 = 7;
 
 /// The feature level from which bind sources have stamps, and can move.
 pub const BIND_LEVEL: u32 = 11;
+
+/// Stands for the name of a node in the errors that the node returns itself.
+pub const THIS_NODE: &str = "this node";
 
 /// How many IDs of removed copies a node keeps, besides those that a claim still names. The oldest
 /// is dropped first.
@@ -84,6 +87,11 @@ pub enum Mismatch {
     Outdated,
     /// The copy has a standby, and no leader has confirmed the claim since the daemon started.
     Unconfirmed,
+    /// The disk that held the data is not mounted, or an empty one has replaced it.
+    OtherDisk,
+    /// The node has stopped uncleanly after a file system error, and has not reached a leader since.
+    /// It may have been unable to record that the data has moved.
+    AfterDiskError,
 }
 
 impl ClaimedCopy {
@@ -136,6 +144,11 @@ impl Mismatch {
     /// As [`Self::explain`], but recommends the standby of missing data that has one.
     #[must_use]
     pub fn explain_with(self, name: &DataName, node: &str, has_standby: bool) -> Problem {
+        if self == Self::OtherDisk && has_standby {
+            let promote = format!("skep volume promote {}", name.argument());
+            let problem = self.explain(name, node);
+            return problem.mention(". To continue from its standby instead, run", promote);
+        }
         if self != Self::Missing || !has_standby {
             return self.explain(name, node);
         }
@@ -169,6 +182,23 @@ impl Mismatch {
             .separated_by(". ")
             .mention("Switch them on. If they are lost, run", "skep takeover")
             .advise(" on the remaining manager"),
+            Self::OtherDisk => {
+                let problem =
+                    Problem::new(format!("{data} is no longer on the disk that held it on {node}"))
+                        .advise("mount that disk, and list it in /etc/fstab");
+                let lead = ". To use what is there now, even if it is empty, run";
+                if node == THIS_NODE {
+                    problem.mention(lead, command("accept-disk")).advise(" on that node")
+                } else {
+                    problem
+                        .mention(lead, command(&format!("accept-disk --node {}", argument(node))))
+                }
+            }
+            Self::AfterDiskError => Problem::new(format!(
+                "{data} may have been rescued to another node, because {node} has stopped \
+                 uncleanly after a file system error"
+            ))
+            .mention("connect the node to a manager, or see", "skep help recovery"),
             Self::Outdated => Problem::new(format!(
                 "{data} on {node} is not the copy that was last in use, and may be older"
             ))

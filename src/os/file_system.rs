@@ -1,11 +1,16 @@
 //! Finds out whether the file system of a path accepts writes, and keeps them across a reboot.
+//! Also identifies the file system, and reads the errors that it has recorded.
 //!
 //! Nothing here writes to the file system.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
+use nix::sys::stat::{major, minor};
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, statfs};
+use nix::sys::statvfs::statvfs;
 use nix::{NixPath, libc};
 use skep_archive::mounts::{column, resolve};
 
@@ -59,6 +64,33 @@ impl FileSystem {
             is_in_memory,
         }
     }
+}
+
+/// An ID of the file system at `path` that stays the same across reboots, unlike its device number.
+/// `None` if it has none, as on NFS, or if udev does not know it.
+#[must_use]
+pub fn persistent_id(path: &Path) -> Option<String> {
+    // These derive `f_fsid` from their UUID. Most others derive it from the device number.
+    if [EXT4_SUPER_MAGIC, BTRFS_SUPER_MAGIC].contains(&statfs(path).ok()?.filesystem_type()) {
+        return Some(format!("{:x}", statvfs(path).ok()?.filesystem_id()));
+    }
+    let device = path.metadata().ok()?.dev();
+    let mut links = std::fs::read_dir("/dev/disk/by-uuid").ok()?.flatten();
+    let link = links.find(|link| link.path().metadata().is_ok_and(|it| it.rdev() == device))?;
+    link.file_name().into_string().ok()
+}
+
+/// Whether the file system at `path` has recorded an error in its superblock. Only ext4 reports
+/// that, until a full `fsck` resets the count.
+#[must_use]
+pub fn has_recorded_error(path: &Path) -> bool {
+    let read_count = || {
+        let device = path.metadata().ok()?.dev();
+        let link = format!("/sys/dev/block/{}:{}", major(device), minor(device));
+        let directory = Path::new("/sys/fs/ext4").join(std::fs::read_link(link).ok()?.file_name()?);
+        std::fs::read_to_string(directory.join("errors_count")).ok()?.trim().parse::<u64>().ok()
+    };
+    read_count().is_some_and(|count| count > 0)
 }
 
 /// A line of `mountinfo`.

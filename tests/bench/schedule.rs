@@ -90,6 +90,7 @@ impl Harness {
             as_written: Default::default(),
             stopped: false,
             schedule: None,
+            data_guards: Default::default(),
             task: TaskSpec {
                 container,
                 resources,

@@ -264,7 +264,7 @@ fn the_deploy_lists_image_volumes_and_service_create_warns_of_them() {
     assert!(!output.out.contains("keeps"), "one node leaves no choice: {output:?}");
     let mount = format!("type=bind,src={},dst=/logs", project.directory.display());
     let output =
-        node.skep(&["service", "create", "-d", "--replicas", "0", "--mount", &mount, "db:1"]);
+        node.skep(&["service", "create", "-d", "--replicas", "2", "--mount", &mount, "db:1"]);
     assert!(output.err.contains("image db stores data in /db/data, which"), "{output:?}");
     assert!(output.err.contains("on whichever node runs it"), "{output:?}");
 }

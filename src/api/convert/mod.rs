@@ -9,6 +9,7 @@ pub(crate) mod container_inspect;
 mod container_network;
 mod container_options;
 pub(crate) mod container_spec;
+mod data_guards;
 pub(crate) mod extensions;
 pub(crate) mod image;
 pub(crate) mod network;

@@ -88,10 +88,12 @@ pub fn spec(spec: &ServiceSpec, version: ApiVersion) -> json::ServiceSpec {
 
 /// A spec with the values that are in effect.
 pub(super) fn normalised_spec(spec: &ServiceSpec) -> json::ServiceSpec {
+    let mut task_template = container::task_spec(&spec.task);
+    super::data_guards::report_missing_guard(spec, &mut task_template.on_disconnect);
     json::ServiceSpec {
         name: spec.name.to_string(),
         labels: spec.labels.clone(),
-        task_template: container::task_spec(&spec.task),
+        task_template,
         mode: mode(spec.mode),
         update_config: spec.update.as_ref().map(update_config),
         rollback_config: spec.rollback.as_ref().map(update_config),

@@ -30,6 +30,7 @@ pub fn parse(
 ) -> Result<ValidSpec, ApiError> {
     let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
     unenforced::check(&written, view)?;
+    spec.data_guards = super::data_guards::choose(&written, &spec, view);
     let normalised = service::normalised_spec(&spec);
     let is_legacy = written.task_template.networks.is_empty() && !written.networks.is_empty();
     let networks =

@@ -56,6 +56,7 @@ pub(crate) fn parse(
         as_written: Default::default(),
         stopped: spec.stopped,
         schedule: schedule(spec.schedule, spec.time_zone)?,
+        data_guards: Default::default(),
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }

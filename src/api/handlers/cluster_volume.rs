@@ -75,7 +75,12 @@ pub(super) fn claim_bind(
     engine: &dyn Engine,
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let BindClaim { path, service, node_id } = request.json()?;
+    send_bind_claim(engine, request.json()?)
+}
+
+/// Sets or drops the claim of a service on a bind source.
+pub(super) fn send_bind_claim(engine: &dyn Engine, claim: BindClaim) -> Result<Reply, ApiError> {
+    let BindClaim { path, service, node_id } = claim;
     let node = find_node(engine, &node_id)?;
     send(engine, Command::ClaimData(ClaimCommand::Bind { path, service, node }))
 }

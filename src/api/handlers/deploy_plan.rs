@@ -37,8 +37,7 @@ pub(super) fn plan(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<
         let spec = convert::service_request::parse(spec, &view, &mut Vec::new())?;
         specs.push((spec.into_spec(), context));
     }
-    let restore = engine.backups().map(|it| it.status()).transpose()?.flatten().unwrap_or_default();
-    let unmerged = restore.missing.iter().filter_map(|node| node.id.parse().ok()).collect();
+    let unmerged = unmerged_nodes(engine)?;
     Ok(Reply::json(&with_planner(engine, &view, unmerged, |it| it.deploy(specs, context))))
 }
 
@@ -58,7 +57,13 @@ pub(super) fn update_warnings(
     }
 }
 
-fn with_planner<T>(
+/// The nodes that have not reconnected since a restore.
+pub(super) fn unmerged_nodes(engine: &dyn Engine) -> Result<Vec<NodeId>, ApiError> {
+    let restore = engine.backups().map(|it| it.status()).transpose()?.flatten().unwrap_or_default();
+    Ok(restore.missing.iter().filter_map(|node| node.id.parse().ok()).collect())
+}
+
+pub(super) fn with_planner<T>(
     engine: &dyn Engine,
     view: &View,
     unmerged: Vec<NodeId>,

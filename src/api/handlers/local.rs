@@ -84,6 +84,7 @@ fn service_of(tasks: &[Arc<Task>], id: ServiceId) -> Option<Arc<Service>> {
         as_written: <_>::default(),
         stopped: false,
         schedule: None,
+        data_guards: Default::default(),
     };
     let (previous_spec, update_status, job, vips) = <_>::default();
     let (meta, spec_version, ports) = (task.meta, task.spec_version, task.ports.clone());

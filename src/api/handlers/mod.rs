@@ -30,6 +30,7 @@ mod service;
 mod service_check;
 mod service_data;
 mod service_image;
+mod service_plan;
 mod shared_logs;
 pub(super) mod standby;
 mod stats;
@@ -169,6 +170,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::VolumeRelease(name) => cluster_volume::release(engine, &name.into(), request),
         Route::BindClaim => cluster_volume::claim_bind(engine, request),
         Route::DataStatus => volume::data_status(engine, request),
+        Route::DiskAccept => volume::accept_disk(engine, request),
         Route::ConfigurationMerge => configuration::merge(engine, request),
         Route::ConfigurationBaseline => configuration::set_baseline(engine, request),
         Route::VolumeTransfer => Err(ApiError::invalid("this route needs a connection upgrade")),

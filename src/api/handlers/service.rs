@@ -6,15 +6,15 @@ use skep_daemon::engine::containers::check_task_spec;
 use skep_logic::command;
 use skep_logic::command::Command;
 use skep_logic::view::View;
-use skep_logic::volume_usage::{copy_choice_warning, problems, start_first_warning};
+use skep_logic::volume_usage::{problems, start_first_warning};
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
 use skep_model::problem::Details;
-use skep_model::service::{Service, TaskSpec};
+use skep_model::service::{DataGuards, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
-use super::{registry_auth, service_data, service_image};
+use super::{registry_auth, service_data, service_image, service_plan};
 use crate::Api;
 use crate::convert;
 use crate::errors::ApiError;
@@ -83,8 +83,8 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
     check_task(&spec.as_spec().task, None)?;
     super::detached_copy::check_new_service(engine, &view, spec.as_spec())?;
+    let spec = service_plan::claim_data(engine, request, &view, None, spec, &mut warnings)?;
     warnings.extend(start_first_warning(&view, spec.as_spec()));
-    warnings.extend(copy_choice_warning(&view, spec.as_spec()));
     warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
@@ -139,14 +139,23 @@ pub(super) fn update(
                 &service.spec,
                 &view.networks,
             );
-        } else if required_level(&service.spec) > request.client_level() {
+        } else if client_level_for(service) > request.client_level() {
             return Err(ApiError::invalid(
                 "the service has settings that this older skep command would remove: upgrade it",
             ));
         }
         let template = &mut requested_spec.task_template;
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;
-        Some(Box::new(convert::service_request::parse(requested_spec, &view, &mut warnings)?))
+        let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
+        let current = Some(&service.spec);
+        Some(Box::new(service_plan::claim_data(
+            engine,
+            request,
+            &view,
+            current,
+            spec,
+            &mut warnings,
+        )?))
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(|spec| start_first_warning(&view, spec)));
@@ -193,6 +202,14 @@ fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiErro
         }
         _ => Ok(()),
     }
+}
+
+/// The feature level that a client needs to send the service's spec back whole. The data guards do
+/// not count, because no client sends them.
+fn client_level_for(service: &Service) -> u32 {
+    let mut spec = service.spec.clone();
+    spec.data_guards = DataGuards::default();
+    required_level(&spec)
 }
 
 fn unexpected_reply() -> ApiError {

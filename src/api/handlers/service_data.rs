@@ -4,7 +4,6 @@
 use skep_logic::view::View;
 use skep_logic::volume_usage::unclaimed_bind_warning;
 use skep_model::image::reference::Reference;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
@@ -34,7 +33,7 @@ pub(super) fn warnings(
 
 /// Whether every node would keep the service's image volumes.
 pub(super) fn keeps_image_volumes(view: &View, spec: &ServiceSpec) -> bool {
-    label::STACK.is_set(&spec.labels)
+    spec.may_keep_image_volumes()
         && matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 })
         && view.nodes.iter().all(|(node, _)| node.feature_level() >= LEVEL)
 }
@@ -48,7 +47,7 @@ pub(super) fn image_volumes(
     spec: &ServiceSpec,
 ) -> Result<Vec<String>, ApiError> {
     let is_single = |spec: &ServiceSpec| matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 });
-    let starts_keeping = label::STACK.is_set(&spec.labels) && is_single(spec);
+    let starts_keeping = spec.may_keep_image_volumes() && is_single(spec);
     let current = current.filter(|it| is_single(it) || !starts_keeping);
     let (container, current) = (&spec.task.container, current.map(|it| &it.task.container));
     let is_same =

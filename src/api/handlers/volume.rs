@@ -79,15 +79,28 @@ pub(super) fn data_status(
     engine: &dyn Engine,
     request: &ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
-    let name = request.query.text("name");
-    if name.is_empty() {
-        return Err(ApiError::invalid("the parameter name needs a volume or an absolute path"));
-    }
+    let name = data_name(request)?;
     Ok(Reply::json(&engine.volume_data()?.status(
-        &DataName::new(name),
+        &name,
         request.query.flag("size"),
         request.query.flag("version"),
     )?))
+}
+
+/// `POST /skep/accept-disk`. Responds with the volumes and bind sources that tasks may now use.
+pub(super) fn accept_disk(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let name = data_name(request)?;
+    Ok(Reply::json(&engine.volume_data()?.accept_disk(&name)?))
+}
+
+fn data_name(request: &ApiRequest<'_>) -> Result<DataName, ApiError> {
+    match request.query.text("name") {
+        "" => Err(ApiError::invalid("the parameter name needs a volume or an absolute path")),
+        name => Ok(DataName::new(name)),
+    }
 }
 
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.

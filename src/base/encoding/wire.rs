@@ -64,6 +64,8 @@ impl Kind {
     pub const STANDBY_STATE: Self = Self(112);
     /// The stamps of a node's bind sources.
     pub const BIND_STAMPS: Self = Self(113);
+    /// The disks that hold a node's bind sources.
+    pub const DATA_DISKS: Self = Self(126);
     /// The content that a configuration bind last had in common with the copy that services use.
     pub const BIND_BASELINE: Self = Self(119);
     /// How many rounds have changed each volume and bind source of a holder.

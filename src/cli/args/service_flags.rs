@@ -148,7 +148,7 @@ pub struct ServiceFlags {
     #[argh(option, arg_name = "string", short = 'w')]
     pub workdir: Option<String>,
     /// action on tasks when their node cannot reach a manager ("keep", "stop")
-    /// [create: (default "keep")]
+    /// [create: (default "keep", but one replica on shared storage stops)]
     #[argh(option, arg_name = "string")]
     pub on_disconnect: Option<String>,
     /// run as a job at the times of a cron expression, such as "30 3 * * *"

@@ -9,6 +9,7 @@ use crate::parse::value::{self, Filter};
 command_group! {
     /// Manage volumes
     Volume = "volume", VolumeCommand {
+        AcceptDisk(AcceptDisk),
         ClearAlarm(ClearAlarm),
         Create(Create),
         Export(Export),
@@ -25,6 +26,17 @@ command_group! {
         Standby(Standby),
         Synchronize(Synchronize),
     }
+}
+
+/// Let services start on the disk that has replaced the one with their data, even if it is empty
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "accept-disk", note = "VOLUME")]
+pub struct AcceptDisk {
+    /// the node with the disk (default: this one)
+    #[argh(option, arg_name = "string")]
+    pub node: Option<String>,
+    #[argh(positional)]
+    pub volume: String,
 }
 
 /// Create a volume

@@ -13,7 +13,7 @@ use skep_model::problem::Problem;
 
 use super::service::flags::labels;
 use super::service::update::warn;
-use crate::args::volume::{Create, Inspect, Ls, Prune, Rm, VolumeCommand};
+use crate::args::volume::{AcceptDisk, Create, Inspect, Ls, Prune, Rm, VolumeCommand};
 use crate::client::query::Filters;
 use crate::client::{Client, encode};
 use crate::context::{Context, confirm};
@@ -54,6 +54,7 @@ const CLUSTER_LISTING: Listing<'_> = Listing {
 
 pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliError> {
     match command {
+        VolumeCommand::AcceptDisk(args) => accept_disk(&args, ctx),
         VolumeCommand::ClearAlarm(args) => super::standby::alarm::clear(&args, ctx),
         VolumeCommand::Create(args) => create(args, ctx),
         VolumeCommand::Export(args) => super::volume_archive::export(&args, ctx),
@@ -71,6 +72,18 @@ pub(crate) fn run(command: VolumeCommand, ctx: &mut Context) -> Result<(), CliEr
         VolumeCommand::Synchronize(args) => super::volume_sync::run(&args, ctx),
         VolumeCommand::Rm(args) => remove(&args, ctx),
     }
+}
+
+fn accept_disk(args: &AcceptDisk, ctx: &mut Context) -> Result<(), CliError> {
+    let client = match &args.node {
+        Some(node) => client_for(&ctx.client, node)?,
+        None => ctx.client.clone(),
+    };
+    let name = super::standby::normalize(&args.volume);
+    let path = format!("/skep/accept-disk?name={}", encode(name.as_str()));
+    let accepted: Vec<DataName> = client.post_json(&path, &())?;
+    accepted.iter().try_for_each(|name| ctx.print_line(name.as_str()))?;
+    ctx.print_error("The services that wait for this data start within a minute.")
 }
 
 fn create(args: Create, ctx: &mut Context) -> Result<(), CliError> {

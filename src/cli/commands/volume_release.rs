@@ -216,7 +216,7 @@ fn warning(subject: &str, given_up: &[&NodeCopy], to: Option<&Node>, all: &[Node
             format!("Its services will run on {node}, which reports no files there.")
         }
         Some(node) => format!("Its services will use the copy on {node}, which may be older."),
-        None => "Its services may then start on another node, without that data.".to_owned(),
+        None => "No other node has a copy, so its services may start empty.".to_owned(),
     };
     let left =
         given_up.iter().filter(|it| !it.is_missing() && (to.is_some() || !it.is_candidate()));

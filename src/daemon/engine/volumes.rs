@@ -143,6 +143,11 @@ impl<'a> VolumeData<'a> {
         Ok(DataStatus { detached, ..self.store.status(name, measure, with_version)? })
     }
 
+    /// Lets tasks use a disk that has replaced the one with their data. Returns the affected data.
+    pub fn accept_disk(self, name: &DataName) -> Result<Vec<DataName>, HostError> {
+        Ok(self.store.volumes().accept_disk(name)?)
+    }
+
     pub fn detached_copies(self) -> Vec<DetachedCopy> {
         self.store.standbys().detached_copies()
     }

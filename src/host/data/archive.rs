@@ -77,6 +77,7 @@ impl Volumes {
     /// # Errors
     /// If the volume does not exist or has driver options.
     pub fn open_content(&self, name: &DataName) -> Result<VolumeContent, DataError> {
+        self.check_recorded_disk(name)?;
         if name.is_bind() {
             return self.open_bind(name);
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use skep_model::data_name::DataName;
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::problem::{Problem, argument};
-use skep_model::volume_copy::Mismatch;
+use skep_model::volume_copy::{Mismatch, THIS_NODE};
 use skep_os::disk;
 use skep_transfer::PassError;
 
@@ -40,7 +40,7 @@ pub enum DataError {
         path: PathBuf,
     },
     /// A claimed volume or bind source is missing or outdated.
-    #[error("{}", .mismatch.explain(.name, "this node"))]
+    #[error("{}", .mismatch.explain(.name, THIS_NODE))]
     WrongData { name: DataName, mismatch: Mismatch },
 }
 
@@ -83,7 +83,7 @@ impl DataError {
             Self::NoSuchVolume(name) => Problem::new(self.to_string()).about(name),
             Self::NoBindSource(path) => Problem::new(self.to_string()).about(path.display()),
             Self::NotMounted { point, path } => explain_not_mounted(point, path),
-            Self::WrongData { name, mismatch } => mismatch.explain(name, "this node"),
+            Self::WrongData { name, mismatch } => mismatch.explain(name, THIS_NODE),
         }
     }
 

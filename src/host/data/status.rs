@@ -102,6 +102,7 @@ impl DataStore {
         };
         let description = format!("the file system of {name}");
         let is_host_path = name.is_bind();
+        let is_on_other_disk = self.volumes.is_on_other_disk(name);
         let baseline = with_version.then(|| self.volumes.baselines.get(name)).flatten();
         let stamp = is_host_path.then(|| DataStamp::find(&self.volumes.index().binds(), name));
         let replaced_edits = self.volumes.replaced_edits.get(name, self.volumes.index.stamp(name));
@@ -113,6 +114,7 @@ impl DataStore {
                 .filter(|real| is_host_path && *real != path);
             let real_path = real_path.map(|real| real.display().to_string()).unwrap_or_default();
             Ok(DataStatus {
+                is_on_other_disk,
                 real_path,
                 version,
                 baseline,

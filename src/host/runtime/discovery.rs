@@ -272,6 +272,11 @@ fn task_ids(directory: &Path) -> Result<Vec<TaskId>, RuntimeError> {
     Ok(names)
 }
 
+/// Exists if no task has recorded a shutdown of the host before this boot.
+pub(super) fn unclean_stop_marker(config: &RuntimeConfig) -> std::path::PathBuf {
+    config.exec_root.join("unclean-stop")
+}
+
 /// After a reboot, removes stale state from an exec root that is not a tmpfs, and the exit records
 /// of containers that stopped with the host. No process or mount survives a reboot.
 pub(super) fn clear_previous_boot(config: &RuntimeConfig) -> Result<(), RuntimeError> {
@@ -299,7 +304,15 @@ pub(super) fn clear_previous_boot(config: &RuntimeConfig) -> Result<(), RuntimeE
         let lease = config.exec_root.join("lease");
         ignore_not_found(std::fs::remove_file(&lease)).context("remove", &lease)?;
     }
-    for task in task_ids(&config.data_root.join("tasks"))? {
+    let tasks = task_ids(&config.data_root.join("tasks"))?;
+    let is_marked = |task: &TaskId| TaskPaths::new(config, *task).shutdown_marker().exists();
+    let unclean = unclean_stop_marker(config);
+    if tasks.is_empty() || tasks.iter().any(is_marked) {
+        ignore_not_found(std::fs::remove_file(&unclean)).context("remove", &unclean)?;
+    } else {
+        std::fs::write(&unclean, "").context("write", &unclean)?;
+    }
+    for task in tasks {
         let paths = TaskPaths::new(config, task);
         if paths.shutdown_marker().exists() {
             for file in [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker()] {

@@ -280,6 +280,9 @@ impl Runtime {
             create_dir(&root.join("tasks"), 0o711)?;
         }
         discovery::clear_previous_boot(&config)?;
+        if discovery::unclean_stop_marker(&config).exists() {
+            volumes.note_unclean_stop();
+        }
         let status =
             std::fs::read_to_string("/proc/self/status").context("read", "/proc/self/status")?;
         let lease = lease::Lease::open(&config.exec_root)?;

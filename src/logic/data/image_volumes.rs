@@ -12,15 +12,15 @@ use skep_model::task::Task;
 
 use super::{Catalog, LocalData, has_started, named_mounts, sample_task};
 
-/// Whether the service keeps the paths that its image declares: it is a single replica of a stack.
+/// Whether the service keeps the paths that its image declares: it is a single replica.
 pub(crate) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {
-    label::STACK.is_set(&spec.labels) && spec.mode == Mode::Replicated { replicas: 1 }
+    spec.may_keep_image_volumes() && spec.mode == Mode::Replicated { replicas: 1 }
 }
 
 /// A new task with the image volumes of its slot. A label says whether its node keeps further ones.
 pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> Task {
     let (spec, mut task) = (&service.spec, sample_task(service, slot));
-    if label::STACK.is_set(&spec.labels) {
+    if spec.may_keep_image_volumes() {
         let keeps = keeps_image_volumes(spec);
         label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, keeps);
         claimed(catalog, spec).for_each(|(name, path)| add_mount(&mut task, &name, &path));
@@ -37,7 +37,9 @@ pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> 
 /// not be the first.
 pub(crate) fn slot(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<u64> {
     let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
-    label::STACK.get(&spec.labels).filter(|_| is_single)?;
+    if !is_single || !spec.may_keep_image_volumes() {
+        return None;
+    }
     let names = claimed(catalog, spec).map(|(name, _)| name);
     names.filter_map(|name| Some(parse_volume_name(name.as_str(), spec.name.as_str())?.1)).min()
 }

@@ -19,6 +19,8 @@ pub(crate) mod image_volumes;
 pub(crate) mod locate;
 pub(crate) mod moves;
 pub mod replacement;
+pub(crate) mod replica_volumes;
+pub(crate) mod shared_storage;
 mod sources;
 pub mod standby;
 

@@ -193,6 +193,16 @@ impl NamedMount<'_> {
             && self.is_node_local()
     }
 
+    /// Whether several replicas write to this name, so that each of their nodes has its own copy.
+    #[must_use]
+    pub(crate) fn has_copy_per_node(&self, mode: Mode) -> bool {
+        self.scope(mode) == Scope::Replicas
+            && self.has_fixed_name()
+            && self.is_writable()
+            && self.is_node_local()
+            && self.label(&label::PINNED) != Some(false)
+    }
+
     /// Whether the mount's own driver options keep the data on the node.
     #[must_use]
     pub(crate) fn is_node_local(&self) -> bool {

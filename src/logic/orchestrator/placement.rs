@@ -15,7 +15,7 @@ use super::transaction::{SlotKey, Slots, Transaction, creation_order};
 use super::{containers, handover, moves, restart, standby, update, volumes};
 use crate::data::image_volumes::keeps_image_volumes;
 use crate::data::locate::{group_nodes, locate};
-use crate::data::named_mounts;
+use crate::data::{named_mounts, replica_volumes};
 use crate::scheduler::MemoryPolicy;
 use crate::task_status::status;
 use crate::{allocator, scheduler};
@@ -301,8 +301,13 @@ fn choose_node(
     slot: &SlotHints,
 ) -> Result<NodeId, Problem> {
     let location = locate(&tx.data, tx.service(), task)?;
+    let copies = location.is_none().then(|| replica_volumes::locate(&tx.data, tx.service(), task));
+    let copies = copies.flatten();
     tx.nodes().set_memory_policy(slot.memory_policy);
-    let allowed = |node: &NodeId| location.as_ref().is_none_or(|it| it.nodes.contains(node));
+    let allowed = |node: &NodeId| {
+        location.as_ref().is_none_or(|it| it.nodes.contains(node))
+            && copies.as_ref().is_none_or(|it| it.nodes.contains(node))
+    };
     for node in [slot.container_node].into_iter().chain(slot.nodes).flatten().filter(allowed) {
         if (Some(node) == slot.container_node || !tx.nodes().has_repeated_failures(node, task))
             && tx.nodes().place_among(&[node], task, &slot.replaced).is_ok()
@@ -315,6 +320,10 @@ fn choose_node(
         if placed.is_ok() || !location.is_preference {
             return placed.map_err(|reason| location.explain(&tx.data, task, &reason));
         }
+    }
+    if let Some(copies) = copies {
+        let placed = tx.nodes().place_among(&copies.nodes, task, &slot.replaced);
+        return placed.map_err(|_| copies.explain(&tx.data));
     }
     let preferred = group_nodes(&tx.data, tx.service());
     if !preferred.is_empty()

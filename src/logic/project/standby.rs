@@ -15,7 +15,7 @@ use skep_model::project_record::StandbyWish;
 use skep_model::standby::{Phase, Settings, Standby};
 
 use super::{Part, Project};
-use crate::data::standby::request::is_left_out;
+use crate::data::standby::request::{check_has_substitute, is_left_out};
 
 impl<'a> Project<'a> {
     /// The standbys that copy a part, or will with their next round.
@@ -174,6 +174,9 @@ impl<'a> Project<'a> {
                     && self.catalog.is_read_only(&name)
                     && is_left_out(self.catalog, &name, &size())
                 {
+                    if !self.is_excluded(Some(&wish), &name) {
+                        check_has_substitute(self.catalog, &name, part.node, wish.node, measure)?;
+                    }
                     wish.excluded.push(name);
                 }
             }

@@ -14,7 +14,7 @@ use skep_model::node::Node;
 use skep_model::service::{Mount, Service, ServiceSpec};
 use skep_model::task::Task;
 
-pub use self::warnings::{copy_choice_warning, start_first_warning, unclaimed_bind_warning};
+pub use self::warnings::{start_first_warning, unclaimed_bind_warning};
 use super::data::locate::followed_claim;
 use super::data::{Catalog, local_data, named_mounts, sample_task, slots_for};
 use super::template::{self, Context};

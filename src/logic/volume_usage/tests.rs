@@ -173,37 +173,6 @@ fn start_first_warns_of_a_kept_image_volume() {
     }
 }
 
-#[test]
-fn several_unclaimed_copies_are_reported() {
-    let db = service(1, "db", "data", &[]);
-    let mut view = view(Vec::new());
-    let warning = copy_choice_warning(&view, &db.spec).unwrap();
-    assert!(warning.cause.starts_with("volume \"data\" exists on pi1, pi2,"), "{warning}");
-
-    let mut constrained = db.spec.clone();
-    constrained.task.placement.constraints.push("node.hostname==pi2".into());
-    assert_eq!(copy_choice_warning(&view, &constrained), None);
-
-    let mut released = view.clone();
-    released.volumes.entry("data".into()).or_default().release(PI1);
-    assert_eq!(copy_choice_warning(&released, &db.spec), None);
-
-    claim(&mut view, "data", "db", PI2);
-    assert_eq!(copy_choice_warning(&view, &db.spec), None);
-}
-
-#[test]
-fn a_constraint_that_excludes_all_copies_is_reported() {
-    let mut db = service(1, "db", "data", &[]).spec;
-    db.task.placement.constraints.push("node.hostname==pi3".into());
-    let mut view = view(Vec::new());
-    claim(&mut view, "data", "other", PI2);
-    let warning = copy_choice_warning(&view, &db).unwrap();
-    assert!(warning.cause.contains("is on pi1, pi2, which the constraints exclude"), "{warning}");
-    claim(&mut view, "data", "db", PI2);
-    assert_eq!(copy_choice_warning(&view, &db), None);
-}
-
 fn with_bind(mut service: Service, source: &str) -> Service {
     let kind = MountKind::Bind {
         source: source.into(),

@@ -3,6 +3,7 @@
 use skep_base::collections::BTreeSet;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
+use skep_model::label;
 use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
@@ -10,8 +11,7 @@ use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, Upd
 use skep_model::volume::Claim;
 
 use super::image_path;
-use crate::data::{exclusive_volume, named_mounts};
-use crate::scheduler::constraint::satisfies_constraints;
+use crate::data::exclusive_volume;
 use crate::view::View;
 
 /// The warning for a spec whose start-first order has no effect, because its tasks are exclusive
@@ -67,53 +67,6 @@ fn kept_image_path(view: &View, spec: &ServiceSpec) -> Option<String> {
         .find(|path| !path.is_empty() && mounts.iter().all(|it| clean_path(&it.target) != *path))
 }
 
-/// The warning for a spec that is about to claim one of several copies of a volume, or whose
-/// constraints exclude all copies.
-#[must_use]
-pub fn copy_choice_warning(view: &View, spec: &ServiceSpec) -> Option<Problem> {
-    if spec.mode == (Mode::Replicated { replicas: 0 }) {
-        return None;
-    }
-    let (service, constraints) = (&spec.name, &spec.task.placement.constraints);
-    let mut mounts = named_mounts(&spec.task).filter(|it| it.is_writable() && it.pins(spec.mode));
-    mounts.find_map(|mount| {
-        let name = &DataName::new(mount.name);
-        let record = view.volumes.get(name).cloned().unwrap_or_default();
-        let mut nodes = Vec::from_iter(view.nodes.iter().map(|(node, _)| node));
-        nodes.retain(|node| {
-            !record.is_released(node.id) && node.volume(name).is_some_and(|volume| volume.local)
-        });
-        let first = nodes.first()?.display_name();
-        let hosts = nodes.iter().map(|node| node.display_name()).collect::<Vec<_>>().join(", ");
-        if constraints.is_empty() && record.claims.is_empty() && nodes.len() > 1 {
-            return Some(
-                Problem::new(format!(
-                    "volume {name:?} exists on {hosts}, and no service has claimed it. Without a \
-                     constraint such as node.hostname=={first}, service {service} starts on any \
-                     of these copies."
-                ))
-                .about(name)
-                .about(service),
-            );
-        }
-        // A service with a claim waits instead.
-        let starts_empty = record.claims.iter().all(|it| it.service != service.as_str())
-            && !nodes.iter().any(|node| satisfies_constraints(node, constraints));
-        starts_empty.then(|| {
-            Problem::new(format!(
-                "volume {name:?} is on {hosts}, which the constraints exclude, so service \
-                 {service} starts with an empty volume"
-            ))
-            .about(name)
-            .about(service)
-            .mention(
-                "to use the data, change the constraints, or first run",
-                format!("skep volume move {name} NODE"),
-            )
-        })
-    })
-}
-
 /// The warning for the writable binds that a spec adds, if nothing keeps its tasks with their data.
 #[must_use]
 pub fn unclaimed_bind_warning(
@@ -130,7 +83,8 @@ pub fn unclaimed_bind_warning(
     let mut paths = Vec::from_iter(written(spec));
     paths.retain(|path| !known.contains(path) && !claimed.contains(path));
     let can_move = !spec.mode.is_global() && spec.task.placement.constraints.is_empty();
-    (can_move && !paths.is_empty()).then(|| {
+    let is_shared = label::SHARED_BINDS.get(&spec.labels) == Some(true);
+    (can_move && !is_shared && !paths.is_empty()).then(|| {
         Problem::new(format!(
             "service {} writes to {} on whichever node runs it, and leaves that data behind when \
              it moves",
@@ -139,6 +93,6 @@ pub fn unclaimed_bind_warning(
         ))
         .about(&spec.name)
         .about_all(&paths)
-        .mention("use a named volume, add a constraint, or deploy it with", "skep stack deploy")
+        .advise("use a named volume, or add a constraint")
     })
 }

@@ -39,9 +39,9 @@ pub(crate) const MESSAGE_RESTARTED: &str = "restarted after reboot";
 pub(crate) const ERR_LEASE_EXPIRED: &str =
     "stopped: lost contact with the managers (on-disconnect=stop)";
 
-/// The same for the extended lease of a task with a standby.
+/// The same for the extended lease of a task with a standby or with shared storage.
 const ERR_STANDBY_LEASE_EXPIRED: &str =
-    "stopped: lost contact with the managers, and its standby may take over";
+    "stopped: lost contact with the managers, and another node may take over";
 
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the \

@@ -98,6 +98,8 @@ engine! {
             is_network: bool,
         }
         omit {
+            /// The disk that held the data is not mounted, or an empty one has replaced it.
+            is_on_other_disk: bool,
             size: Option<DataSize>,
             version: Option<DataVersion>,
             /// What this copy last had in common with the one that services use. Sent with `version`.

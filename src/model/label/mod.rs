@@ -141,6 +141,9 @@ pub const PINNED: Label<bool> = Label::new("skep.pinned");
 /// On the volume of a mount: `true` lets two tasks of a slot write at once.
 pub const SHAREABLE: Label<bool> = Label::new("skep.shareable");
 
+/// On services outside a deploy: `true` says that all nodes have the files of the service's binds.
+pub const SHARED_BINDS: Label<bool> = Label::new("skep.shared-binds");
+
 /// On a volume: the path that it keeps because an image declares it.
 pub const IMAGE_PATH: Label<String> = Label::new("skep.image-volume");
 

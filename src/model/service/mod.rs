@@ -94,9 +94,33 @@ pub struct ServiceSpec {
     /// The job runs at these times, instead of after each update.
     #[serde(with = "Since::<10>")]
     pub schedule: Option<Box<Schedule>>,
+    #[serde(with = "Since::<14>")]
+    pub data_guards: DataGuards,
+}
+
+/// The protections of a replicated service's data that a service from an earlier release lacks. The
+/// API turns them on. They are not part of the task spec, so doing that replaces no task by itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataGuards {
+    /// A single replica keeps the `VOLUME` paths of its image also outside a stack. Replicas that
+    /// write to one volume name move only to nodes that have that volume.
+    pub stays_with_volumes: bool,
+    /// A single replica that writes to shared storage gets a lease if another node could replace it.
+    pub fences_shared_storage: bool,
+}
+
+impl DataGuards {
+    /// The feature level that they need.
+    pub const LEVEL: u32 = 14;
 }
 
 impl ServiceSpec {
+    /// Whether the service keeps the `VOLUME` paths of its image while it has a single replica.
+    #[must_use]
+    pub fn may_keep_image_volumes(&self) -> bool {
+        self.data_guards.stays_with_volumes || super::label::STACK.is_set(&self.labels)
+    }
+
     /// Whether the specs differ at most in how they were written, and by a stop or a restart.
     #[must_use]
     pub fn has_same_definition(&self, other: &Self) -> bool {

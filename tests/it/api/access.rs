@@ -55,6 +55,7 @@ fn restricted_sockets_allow_only_their_routes() {
         ("POST /services/create", "403", "403"),
         ("DELETE /volumes/x", "403", "404"),
         ("GET /skep/data", "403", "400"),
+        ("POST /skep/accept-disk", "403", "400"),
         ("POST /skep/bind-claims", "403", "403"),
         ("POST /swarm/leave?force=1", "403", "403"),
         ("POST /containers/x/exec", "403", "403"),

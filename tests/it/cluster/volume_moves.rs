@@ -149,6 +149,7 @@ fn a_move_prepares_the_target_and_leaves_a_full_disk() {
     fs::create_dir(&bound).unwrap();
     let create = format!(
         "service create --no-resolve-image --name db --stop-grace-period 1s --restart-delay 1s \
+         --label skep.shared-binds=true \
          --mount src=data,dst=/data --mount type=bind,src={},dst=/bound 127.0.0.1:1/app sleep 999",
         bound.display()
     );

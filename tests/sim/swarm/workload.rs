@@ -526,6 +526,7 @@ pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpe
         as_written: Default::default(),
         stopped: false,
         schedule: None,
+        data_guards: Default::default(),
         task: TaskSpec {
             container: ContainerSpec {
                 image: image.to_owned(),

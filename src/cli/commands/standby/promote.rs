@@ -156,9 +156,9 @@ fn loss_warning(cause: &str, holder: &str) -> String {
 fn missing_data(standby: &Standby, client: &Client) -> Option<String> {
     let holder: Node = client.get(&format!("/nodes/{}", standby.holder_id)).ok()?;
     let statuses = data::inspect(client, &[holder], &standby.data, false);
-    let (name, _) = statuses
-        .iter()
-        .find(|(_, by_node)| by_node.values().flatten().any(|status| !status.exists))?;
+    let (name, _) = statuses.iter().find(|(_, by_node)| {
+        by_node.values().flatten().any(|it| !it.exists || it.is_on_other_disk)
+    })?;
     Some(format!("{} is no longer on {}", name.describe(), standby.holder_name))
 }
 

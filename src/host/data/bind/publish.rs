@@ -78,6 +78,7 @@ impl Volumes {
                 }
                 return Err(err);
             }
+            log_err_chain!(warn, self.forget_disk(name));
             Ok(aside.map_or(Previous::Nothing, Previous::SetAside))
         })
     }

@@ -13,6 +13,7 @@ use skep_model::host_path::may_hold_data;
 use skep_model::service::Mount;
 use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 use skep_model::volume_copy::{Mismatch, Stamp};
+use skep_model::volume_options::MountOptions;
 use skep_os::disk::state_file;
 
 use super::{local_inode, locate};
@@ -31,7 +32,8 @@ type Stamps = BTreeMap<DataName, (StoredStamp, u64)>;
 
 impl Volumes {
     /// Fails unless a task may use its bind sources now. Those that its service claims must be the
-    /// claimed copies. Those that another service claims only have to exist.
+    /// claimed copies. Those that another service claims only have to exist. All must be on the
+    /// disks that held them.
     pub fn check_binds(
         &self,
         task: TaskId,
@@ -43,6 +45,9 @@ impl Volumes {
             let is_claimed = claimed.contains(&name);
             if is_claimed || !mount.read_only {
                 self.transfers.admit_task(task, &self.transfers.binds_around(&name))?;
+            }
+            if is_bind_source(mount) {
+                self.check_recorded_disk(&name)?;
             }
             self.check_bind(&name, is_claimed)?;
         }
@@ -150,6 +155,11 @@ impl Volumes {
         self.index.set_binds(stamps.into_iter().map(describe).collect());
         Ok(())
     }
+}
+
+/// The device of a volume is a host path only with `o=bind`.
+fn is_bind_source(mount: &Mount) -> bool {
+    MountOptions::parse(&mount.driver_options).is_ok_and(|it| it.is_none_or(|it| it.is_bind()))
 }
 
 #[cfg(test)]

@@ -100,6 +100,7 @@ impl Volumes {
         if let Some(path) = self.outdated_path(name, tasks)? {
             fs_timeout::access(name, move |_| set_aside(&path))?;
         }
+        self.forget_disk(name)?;
         self.set_bind_stamp(name, None)
     }
 

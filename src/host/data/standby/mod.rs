@@ -318,6 +318,7 @@ impl Standbys {
     }
 
     fn check_disk(&self, name: &DataName) -> Result<(), PassError> {
+        self.volumes.check_recorded_disk(name)?;
         if self.volumes.has_lost(name) {
             // The error for a disk that is not mounted has the remedy.
             if name.is_bind() {

@@ -13,6 +13,7 @@ use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::restore_point::{Point, Reason};
 use skep_model::standby::NodeRequest;
+use skep_model::volume_copy::THIS_NODE;
 use skep_os::clock;
 use skep_transfer::replica::Replica;
 use skep_transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
@@ -133,7 +134,7 @@ impl Standbys {
         if reason != Reason::Restore {
             return self.volumes.check_claims(data).map_err(|error| match error {
                 DataError::WrongData { name, mismatch } => {
-                    PassError::Failed(mismatch.explain_with(&name, "this node", true))
+                    PassError::Failed(mismatch.explain_with(&name, THIS_NODE, true))
                 }
                 error => error.into(),
             });

@@ -30,6 +30,7 @@ impl Session<'_> {
             ));
         }
         self.volumes.require_disk(self.name)?;
+        self.volumes.check_recorded_disk(self.name)?;
         let directory = self.open_data()?;
         fill::resume(&volume_dir)?;
         let metadata = VolumeMetadata { labels: volume.labels, created_us: volume.created.0 };

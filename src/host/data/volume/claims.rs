@@ -29,10 +29,12 @@ use skep_model::volume::{NodeVolume, is_anonymous, is_node_local};
 use skep_model::volume_copy::{self, ClaimedCopy, Claims, Mismatch, Stamp};
 use skep_os::disk::state_file::{self, StateFileError};
 use skep_os::disk::{Disk as _, HostDisk};
+use skep_os::file_system::has_recorded_error;
 
 use super::{Volume, Volumes};
 use crate::data::error::{DataError, IoContext};
 use crate::data::files::failed;
+use crate::data::fs_timeout;
 
 const STAMP_FILE: &str = "stamp";
 const CLAIMS_FILE: &str = "claims";
@@ -49,7 +51,9 @@ pub(super) struct NodeClaims {
     are_unknown: AtomicBool,
     /// A leader has sent the claims since they were loaded.
     are_confirmed: AtomicBool,
-    /// The data that tasks may use until then.
+    /// The host has lost power, or could not write to the data root when it shut down.
+    has_stopped_uncleanly: AtomicBool,
+    /// The data that tasks may use until a leader has sent the claims.
     permitted: Mutex<Vec<DataName>>,
 }
 
@@ -130,6 +134,11 @@ impl Volumes {
         self.claims.are_unknown.swap(false, Ordering::SeqCst) || has_work || !previous.is_empty()
     }
 
+    /// Notes that the previous boot has not ended with a recorded shutdown.
+    pub(crate) fn note_unclean_stop(&self) {
+        self.claims.has_stopped_uncleanly.store(true, Ordering::SeqCst);
+    }
+
     /// Lets tasks use this data before a leader confirms the claims. Unlike a confirmation, it sets
     /// no superseded bind source aside.
     pub fn permit_unconfirmed(&self, data: Vec<DataName>) {
@@ -160,6 +169,9 @@ impl Volumes {
         }
         if self.are_claims_confirmed() {
             self.refresh_bind_stamps();
+            // The tasks that an upgrade has left running have no records yet.
+            let used = record.claims.iter().filter(|(_, claim)| claim.superseded_by.is_none());
+            self.record_disks(&Vec::from_iter(used.map(|(name, _)| name.clone())));
         }
     }
 
@@ -174,6 +186,9 @@ impl Volumes {
         let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
+            if !is_anonymous(name.as_str()) {
+                self.check_recorded_disk(name)?;
+            }
             if are_unknown
                 && !is_anonymous(name.as_str())
                 && !name.is_bind()
@@ -259,17 +274,36 @@ impl Volumes {
         }
     }
 
-    /// Fails if a standby may have taken the claim while this node was off.
+    /// Fails if a standby may have taken the claim while this node was off, or if the node may have
+    /// been unable to record a move.
     pub(in crate::data) fn check_confirmed(&self, name: &DataName) -> Result<(), DataError> {
         if self.claims.permitted.lock().contains(name) {
             return Ok(());
         }
         let is_from_leader = self.are_claims_confirmed();
-        let Some(claim) = self.claim(name).filter(|it| it.is_unconfirmed(is_from_leader)) else {
-            return Ok(());
+        let mismatch = match self.claim(name) {
+            Some(claim) if claim.is_unconfirmed(is_from_leader) => {
+                claim.while_unconfirmed(self.index.stamp(name), &self.removed_copies())
+            }
+            Some(_) if !is_from_leader && self.has_stopped_after_disk_error(name) => {
+                Mismatch::AfterDiskError
+            }
+            Some(_) | None => return Ok(()),
         };
-        let mismatch = claim.while_unconfirmed(self.index.stamp(name), &self.removed_copies());
         Err(DataError::WrongData { name: name.clone(), mismatch })
+    }
+
+    /// Whether the last stop was unclean, and the data root or the data is on a file system that has
+    /// recorded an error.
+    fn has_stopped_after_disk_error(&self, name: &DataName) -> bool {
+        if !self.claims.has_stopped_uncleanly.load(Ordering::SeqCst) {
+            return false;
+        }
+        let (path, description) = (self.location(name), format!("the file system of {name}"));
+        let check_data = move || Ok(has_recorded_error(&path));
+        has_recorded_error(&self.mounter.data_root)
+            || fs_timeout::run(&self.location(name), name, &description, check_data)
+                .unwrap_or(false)
     }
 
     /// Notes in memory that the user removes a volume. The caller holds the lock.

@@ -3,13 +3,14 @@
 //!
 //! A volume is created by an atomic rename. One lock serializes creation and removal. `fill`
 //! populates a volume from an image, and `claims` checks that it is the copy that a service has
-//! claimed. `data::bind` extends that check to bind sources.
+//! claimed. `data::bind` extends that check to bind sources, and `disks` detects a missing disk.
 //!
 //! Removal renames the volume to `.-NUMBER` before deleting its content. At startup the daemon
 //! deletes such leftovers, and partially created `.NAME` directories.
 
 mod adopt;
 pub(super) mod claims;
+mod disks;
 mod driver;
 pub(super) mod fill;
 mod index;
@@ -77,6 +78,7 @@ pub struct Volumes {
     /// Serializes the creation, replacement and removal of volumes.
     pub(super) lock: Mutex<()>,
     pub(super) bind_stamps_lock: Mutex<()>,
+    disks_lock: Mutex<()>,
     /// Counter for the names of temporary directories.
     trash_counter: AtomicU64,
     pub(super) index: Index,
@@ -161,6 +163,7 @@ impl Volumes {
             root,
             lock: Mutex::new(()),
             bind_stamps_lock: Mutex::new(()),
+            disks_lock: Mutex::new(()),
             trash_counter: AtomicU64::new(0),
             index: Index::new(),
             claims: claims::NodeClaims::default(),
@@ -501,6 +504,7 @@ impl Volumes {
         // Deleting first makes room for the record on a full disk.
         let removed = remove_tree(&trash);
         self.persist_claims();
+        log_err_chain!(warn, self.forget_disk(name));
         removed.map(|()| bytes)
     }
 

@@ -30,7 +30,9 @@ impl Planner<'_> {
             let (name, host) = (&source.name, self.catalog.node_name(claim.node));
             let can_spread =
                 service.binds.is_empty() && service.eligible.len() > 1 && !service.new.is_single();
-            let is_shared = service.new.volumes().contains(name) && !service.new.has_one_copy();
+            let is_shared = service.new.volumes().contains(name)
+                && !service.new.has_one_copy()
+                && !service.new.spec().data_guards.stays_with_volumes;
             if old.has_one_copy()
                 && can_spread
                 && (is_shared || (old.is_single() && source.mount.keeps_image_path()))
@@ -69,13 +71,18 @@ impl Planner<'_> {
             && is_kept
             && mount.keeps_image_path()
             && !declared.contains(target)
+            && self.may_have_content(name)
         {
-            service.warn(
+            service.refuse(
                 Problem::new(format!(
-                    "the image now declares {path} instead of {target}, and starts empty there"
+                    "the image now declares {path} instead of {target}, and would start empty there"
                 ))
                 .mention("to go on using the data, mount", format!("{name}:{path}"))
-                .advise(" as an external volume"),
+                .mention(
+                    " as an external volume, or run",
+                    format!("skep service rm {}", service.new.name()),
+                )
+                .advise(" first to start empty"),
             );
         }
         if is_kept || !self.may_have_content(name) {

@@ -6,7 +6,7 @@
 //! [`service`] reads the mounts, and [`find`] locates each volume and bind. [`place`] and
 //! [`new_groups`] choose each group's node, and [`binds`] and [`configuration`] bring the binds there.
 //! [`folder`], [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] stands in for claims until the
-//! cluster supports them.
+//! cluster supports them. [`single_service`] plans a service outside a deploy.
 
 mod binds;
 mod changes;
@@ -18,6 +18,7 @@ mod new_groups;
 mod pins;
 mod place;
 mod service;
+mod single_service;
 #[cfg(test)]
 mod tests;
 mod writers;

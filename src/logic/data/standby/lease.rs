@@ -18,13 +18,6 @@ pub fn failover_obstacle(
     holder: Option<NodeId>,
 ) -> Option<Problem> {
     let nodes = Vec::from_iter(nodes);
-    // The successor of a replaced manager counts even if it has withdrawn, as the dead one did. Its
-    // failure would otherwise change the leases, which restarts tasks.
-    let seat =
-        |node: &&Node| (node.spec.role == Role::Manager).then_some(node.id).or(node.successor);
-    let seats = BTreeSet::from_iter(nodes.iter().filter_map(seat));
-    let own_seat = nodes.iter().find(|it| Some(it.id) == holder && it.spec.role == Role::Manager);
-    let (managers, surviving) = (seats.len(), seats.len() - usize::from(own_seat.is_some()));
     if nodes.len() < 3 {
         return Some(
             Problem::new("two nodes never fail over by themselves")
@@ -32,12 +25,24 @@ pub fn failover_obstacle(
                 .advise(" after a loss"),
         );
     }
-    (surviving <= managers / 2).then(|| {
+    (!has_quorum_without(&nodes, holder)).then(|| {
         Problem::new(
             "the managers have no quorum without the data's node: use three managers, or keep the \
              data on a worker",
         )
     })
+}
+
+/// Whether the managers among `nodes` keep their quorum if `lost` fails.
+pub(crate) fn has_quorum_without(nodes: &[&Node], lost: Option<NodeId>) -> bool {
+    // The successor of a replaced manager counts even if it has withdrawn, as the dead one did. Its
+    // failure would otherwise change the leases, which restarts tasks.
+    let seat =
+        |node: &&Node| (node.spec.role == Role::Manager).then_some(node.id).or(node.successor);
+    let seats = BTreeSet::from_iter(nodes.iter().filter_map(seat));
+    let own_seat = nodes.iter().find(|it| Some(it.id) == lost && it.spec.role == Role::Manager);
+    let surviving = seats.len() - usize::from(own_seat.is_some());
+    surviving > seats.len() / 2
 }
 
 /// The lease that a task on `node` needs for the `standbys` of its data. `labels` are those of its

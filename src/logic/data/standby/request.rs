@@ -57,6 +57,13 @@ pub fn add_command(
         let source = measure(holder, &root).unwrap_or_default();
         let size = source.size.clone().unwrap_or_default();
         if can_exclude && !is_wanted(&root) && is_left_out(catalog, &root, &size) {
+            check_has_substitute(
+                catalog,
+                &root,
+                holder,
+                existing.map(|it| it.node).or(node),
+                measure,
+            )?;
             excluded.push(root);
         } else {
             needed = needed.saturating_add(size.bytes);
@@ -163,6 +170,34 @@ fn check_destinations(
 /// Whether a standby leaves out data of this size unless the user includes it.
 pub(crate) fn is_left_out(catalog: &Catalog<'_>, name: &DataName, size: &DataSize) -> bool {
     (size.bytes > READ_ONLY_BYTES_MAX || size.is_partial) && catalog.is_read_only(name)
+}
+
+/// Fails if a promotion would show an empty directory in place of data that the standby leaves out
+/// without being told to. Without a `standby_node`, any node but the holder may get the standby.
+pub(crate) fn check_has_substitute(
+    catalog: &Catalog<'_>,
+    name: &DataName,
+    holder: NodeId,
+    standby_node: Option<NodeId>,
+    measure: &dyn Fn(NodeId, &DataName) -> Option<DataStatus>,
+) -> Result<(), Problem> {
+    let others = catalog.store.nodes().map(|it| it.id).filter(|id| *id != holder);
+    let mut candidates = others.filter(|id| standby_node.is_none_or(|node| node == *id));
+    let Some(empty) = candidates.find(|id| measure(*id, name).is_some_and(|it| !it.has_content))
+    else {
+        return Ok(());
+    };
+    let argument = name.argument();
+    Err(Problem::new(format!(
+        "{} is read-only and large, and would be empty on {} after a promotion",
+        name.describe(),
+        catalog.node_name(empty)
+    ))
+    .about(name)
+    .advise(format!(
+        "copy it with --include {argument}, or accept that with --exclude {argument}. In a Compose \
+         file, give the mount 'x-skep: {{standby: true}}' or 'x-skep: {{standby: false}}'"
+    )))
 }
 
 /// Refuses a request that would seem to succeed without protecting `name`.

@@ -20,6 +20,7 @@ mod binds;
 mod boards;
 pub(super) mod bootstrap;
 mod containers;
+mod data_guards;
 mod delivery;
 mod disk_full;
 mod disk_full_cluster;

@@ -27,7 +27,7 @@ use skep_model::object::Object;
 use skep_model::protocol::delivery::{Content, Delivery, Key};
 use skep_model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
 use skep_model::service::sharing::{Share, Sharing};
-use skep_model::service::{ContainerOptions, LocalNetwork};
+use skep_model::service::{ContainerOptions, DataGuards, LocalNetwork};
 use skep_model::standby::{
     self, Copied, FailureKind, Freshness, Goal, Settings, Standby, StandbyCommand,
 };
@@ -748,6 +748,16 @@ fn level_12_messages() {
     });
     assert_eq!(cancel, plain, "an older leader gets no kind");
     expect_file!["../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn data_guards_need_level_14() {
+    let mut golden = Golden::new(14);
+    let mut service = sample::service();
+    service.spec.data_guards = DataGuards { stays_with_volumes: true, fences_shared_storage: true };
+    let entry = sample::entry(vec![Object::Service(Box::new(service)); 2]);
+    golden.add("data-guards", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../tests/data/wire/data-guards-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]

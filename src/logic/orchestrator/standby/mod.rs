@@ -13,12 +13,13 @@ use skep_model::standby::{Freshness, Standby};
 use skep_model::task::Task;
 
 pub(crate) use self::commands::execute;
+use super::restart;
 use super::transaction::Transaction;
-use crate::data::Catalog;
 use crate::data::standby::lease::required_lease;
 use crate::data::standby::plan::uses;
+use crate::data::{Catalog, shared_storage};
 
-/// Gives a task a lease if its data fails over automatically. That also depends on its node.
+/// Gives a task a lease if its data fails over automatically, or is on shared storage. That also depends on its node.
 pub(super) fn prepare_task(tx: &Transaction<'_>, task: &mut Task) {
     task.set_standby_lease(lease_for(tx, task));
 }
@@ -128,7 +129,11 @@ pub(super) fn check_idle(data: &Catalog<'_>, name: &DataName) -> Result<(), Prob
 
 fn lease_for(tx: &Transaction<'_>, task: &Task) -> Option<Lease> {
     let standbys = Vec::from_iter(of_task(tx, task));
-    required_lease(tx.store, &standbys, &task.spec, &tx.service().spec.labels, task.node)
+    let service = tx.service();
+    required_lease(tx.store, &standbys, &task.spec, &service.spec.labels, task.node).or_else(|| {
+        shared_storage::required_lease(&tx.data, &service.spec, task)
+            .filter(|_| restart::may_reschedule(service))
+    })
 }
 
 fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {

@@ -19,7 +19,7 @@ pub(in crate::orchestrator) fn has_image_volumes(tx: &Transaction<'_>) -> bool {
     let has_more = |task: &Task| {
         task.spec.container.mounts.iter().any(Mount::keeps_image_path) && task.is_active()
     };
-    label::STACK.is_set(&service.spec.labels)
+    service.spec.may_keep_image_volumes()
         && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_more)
 }
 

@@ -199,12 +199,15 @@ impl Merge {
         }
     }
 
-    /// A takeover confirms the copies of the node that it makes the only manager.
+    /// A takeover confirms the copies of the node that it makes the only manager. A wait because of a
+    /// disk says nothing against the stamp of the copy.
     fn is_usable(&self, node: &Node, mismatch: Option<Mismatch>) -> bool {
         let managers = self.store.nodes().filter(|it| it.manager.is_some());
-        mismatch.is_none_or(|mismatch| {
-            mismatch == Mismatch::Unconfirmed && managers.map(|manager| manager.id).eq([node.id])
-        })
+        match mismatch {
+            None | Some(Mismatch::OtherDisk | Mismatch::AfterDiskError) => true,
+            Some(Mismatch::Unconfirmed) => managers.map(|manager| manager.id).eq([node.id]),
+            Some(Mismatch::Missing | Mismatch::Outdated) => false,
+        }
     }
 
     /// Whether a node has returned with a newer copy of the task's data. Such a task does not show

@@ -43,7 +43,8 @@ use skep_model::object::{Meta, Object};
 use skep_model::restore::RestoreRecord;
 use skep_model::security::cluster_trust::{self, ClusterTrust};
 use skep_model::service::{
-    EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service, ServiceSpec,
+    DataGuards, EndpointSpec, JobStatus, Mode, OnDisconnect, Port, PublishMode, Service,
+    ServiceSpec,
 };
 use skep_model::status::Hold;
 use skep_model::task::{Address, Task, TaskState};
@@ -552,6 +553,12 @@ impl Merge {
                 as_written: Default::default(),
                 stopped: false,
                 schedule: None,
+                data_guards: DataGuards {
+                    // Only with this guard does a task outside a stack keep its image volumes.
+                    stays_with_volumes: task.keeps_image_volumes()
+                        && !skep_model::label::STACK.is_set(&task.service_labels),
+                    fences_shared_storage: false,
+                },
             },
             previous_spec: None,
             spec_version: REPORTED_VERSION,

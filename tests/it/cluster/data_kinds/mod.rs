@@ -11,6 +11,7 @@ mod checksums;
 mod deploy_rounds;
 mod destinations;
 mod edits;
+mod empty_starts;
 mod file_modes;
 mod fixture;
 mod interruptions;

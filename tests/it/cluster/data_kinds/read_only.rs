@@ -11,7 +11,7 @@ use crate::node::{CommandOutput, Node, run_checked};
 /// The directories of a node that are on its card: the data root, and the disk behind `~`.
 const CARD: [&str; 2] = ["data", "disk"];
 
-fn node_on_card() -> Node {
+pub(super) fn node_on_card() -> Node {
     Node::start_prepared(&[], |dir| {
         for name in CARD {
             let (image, point) = (dir.join(format!("{name}.img")), dir.join(name));

@@ -45,6 +45,12 @@ fn a_large_read_only_bind_is_copied_only_on_request() {
     let site = Site::new(2);
     site.put(PI1, "~/media/film", &"x".repeat(257 << 20));
     up(&site, "'~/media:/media:ro'", "");
+    let refusal = site.fails(ADD);
+    assert!(
+        refusal.contains("would be empty on pi2") && refusal.contains("--exclude"),
+        "{refusal}"
+    );
+    site.put(PI2, "~/media/film", "the user's own copy");
     let notice = site.run(ADD).err;
     assert!(notice.contains(&site.expand("~/media")) && notice.contains("--include"), "{notice}");
     wait_until_copied(&site, "~/app/data");

@@ -292,7 +292,7 @@ fn changes_that_drop_claimed_data_are_reported() {
         ("b w", &format!("{volume}, prune"), ""),
         ("a image:/d only:n3", "copy a_d_1 n2", "E volume \"a_d_1\" is on n2"),
         ("a image:/d v", "copy a_d_1 n2, copy v n3", "E skep volume move"),
-        ("a image:/data2", image, "W the image now declares /data2 instead of /data"),
+        ("a image:/data2", image, "E the image now declares /data2 instead of /data"),
         ("a image:/data image:/data2", image, ""),
         ("a v replicas:2", volume, "W several replicas do not stay with volume v on n2"),
         ("a v replicas:2 only:n2", volume, ""),

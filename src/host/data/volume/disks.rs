@@ -1,0 +1,323 @@
+//! Records the disk of each bind source, so that a task does not start on the empty mount point of
+//! a missing disk. This also protects disks that `/etc/fstab` does not list.
+//!
+//! The records are in `node/data-disks` in the data root, which older releases ignore. They cover
+//! all bind sources that may hold data, with or without a claim. They also cover the device of a
+//! volume with `o=bind`, and a volume that is on another mount than the data root.
+//!
+//! A record has the mount point and the ID of the file system. Nothing is written to the disk
+//! itself, so read-only disks and exFAT work too. A file system in memory gets no record, because it
+//! is meant to be empty after a reboot.
+//!
+//! | The path is now                              | With files       | Empty or missing |
+//! |----------------------------------------------|------------------|------------------|
+//! | on the recorded disk                         | passes           | passes           |
+//! | below a recorded mount point that is unused  | waits            | waits            |
+//! | on another disk                              | becomes recorded | waits            |
+//!
+//! Files below an unused mount point were hidden while the disk was mounted, so they are older than
+//! those on the disk. `skep volume accept-disk` ends a wait.
+
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use skep_archive::mounts::resolve;
+use skep_base::collections::BTreeMap;
+use skep_base::encoding::wire::Kind;
+use skep_model::data_name::DataName;
+use skep_model::engine::volume::{KIND_DIRECTORY, KIND_FILE};
+use skep_model::host_path::may_hold_data;
+use skep_model::problem::Problem;
+use skep_model::protocol::delivery::clean_path;
+use skep_model::volume_copy::Mismatch;
+use skep_model::volume_options::MountOptions;
+use skep_os::disk::state_file;
+use skep_os::file_system::{self, FileSystem};
+
+use super::{Volumes, has_options, options};
+use crate::data::error::{DataError, IoContext};
+use crate::data::files::failed;
+use crate::data::{fs_timeout, status};
+
+const FILE: &str = "node/data-disks";
+const VERSION: u16 = 1;
+
+/// The most records that a node keeps. At the limit, it drops those of data without a claim.
+const RECORDS_MAX: usize = 4_096;
+
+type Records = BTreeMap<DataName, Record>;
+
+/// Where a volume or bind source was when it was last checked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    disk: Disk,
+    is_directory: bool,
+}
+
+/// A mounted file system.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Disk {
+    /// The bytes of the path, which need not be UTF-8.
+    mount_point: Vec<u8>,
+    /// The result of [`file_system::persistent_id`].
+    id: Option<String>,
+}
+
+/// What is at a path now.
+#[derive(Debug)]
+struct Found {
+    /// The path without symbolic links.
+    path: PathBuf,
+    disk: Disk,
+    has_files: bool,
+    is_directory: bool,
+    /// The path is a directory or a regular file, and its file system outlasts a reboot.
+    is_persistent: bool,
+}
+
+impl Disk {
+    fn mount_point(&self) -> &Path {
+        Path::new(std::ffi::OsStr::from_bytes(&self.mount_point))
+    }
+
+    /// Whether a task must wait, because `found` has taken the place of the data on this disk.
+    fn is_replaced_by(&self, found: &Found) -> bool {
+        let is_same_mount_point = self.mount_point == found.disk.mount_point;
+        let is_same_id = self.id.as_ref().zip(found.disk.id.as_ref()).map(|(old, new)| old == new);
+        if is_same_mount_point && is_same_id != Some(false) {
+            return false;
+        }
+        let is_unmounted = !is_same_mount_point
+            && is_same_id != Some(true)
+            && found.path.starts_with(self.mount_point())
+            && self.mount_point().starts_with(found.disk.mount_point());
+        is_unmounted || !found.has_files
+    }
+}
+
+impl Found {
+    /// May block if the file system does not respond.
+    fn at(path: &Path) -> Result<Self, DataError> {
+        // This comes first, because it triggers an automount.
+        let status = status::inspect(path, false)?;
+        let file_system = FileSystem::of(path).context("find the mount of", path)?;
+        let is_directory = status.kind == KIND_DIRECTORY;
+        Ok(Self {
+            path: resolve(path),
+            has_files: status.has_content,
+            is_directory,
+            is_persistent: (is_directory || status.kind == KIND_FILE)
+                && !file_system.is_in_memory
+                && file_system.mount_point.is_absolute(),
+            disk: Disk {
+                id: file_system::persistent_id(&file_system.mount_point),
+                mount_point: file_system.mount_point.into_os_string().into_vec(),
+            },
+        })
+    }
+}
+
+impl Volumes {
+    /// Fails if the disk of a volume or bind source is missing, or an empty one has replaced it.
+    /// Otherwise records the disk. Writes nothing if the record is current.
+    pub(crate) fn check_recorded_disk(&self, name: &DataName) -> Result<(), DataError> {
+        let Some(name) = self.record_name(name) else { return Ok(()) };
+        let recorded = self.read_disks()?.remove(&name);
+        if recorded.is_none() && !name.is_bind() && self.is_beside_data_root(&name) {
+            return Ok(());
+        }
+        let found = match self.find_disk(&name) {
+            Ok(found) => found,
+            // An NFS server may refuse root a directory that the task's user can read.
+            Err(DataError::File(_)) => return Ok(()),
+            Err(error) => return Err(error),
+        };
+        if recorded.as_ref().is_some_and(|it| it.disk.is_replaced_by(&found)) {
+            return Err(DataError::WrongData { name, mismatch: Mismatch::OtherDisk });
+        }
+        let Found { mut disk, is_directory, is_persistent: true, .. } = found else {
+            return Ok(());
+        };
+        // Early in a boot, udev may not have published the ID yet.
+        if let Some(old) = recorded.as_ref().filter(|it| it.disk.mount_point == disk.mount_point) {
+            disk.id = disk.id.or_else(|| old.disk.id.clone());
+        }
+        let record = Record { disk, is_directory };
+        if recorded.as_ref() != Some(&record) {
+            // A full or read-only data root must not keep a task from starting.
+            log_err_chain!(
+                warn,
+                self.store_disk(&name, record),
+                "cannot record the disk of {name}"
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether a task would wait for the recorded disk of this data. Records nothing.
+    pub(in crate::data) fn is_on_other_disk(&self, name: &DataName) -> bool {
+        let record = self.read_disks().ok().and_then(|mut records| records.remove(name));
+        record.is_some_and(|record| {
+            self.find_disk(name).is_ok_and(|found| record.disk.is_replaced_by(&found))
+        })
+    }
+
+    /// Records the disks of this data. The start of a task reports any error that occurs here.
+    pub(crate) fn record_disks(&self, names: &[DataName]) {
+        for name in names {
+            log_err_chain!(debug, self.check_recorded_disk(name));
+        }
+    }
+
+    /// Lets tasks use what is now in the place of `name`, and of the other data of its former disk.
+    /// Creates the bind sources that were directories and are missing. Returns the accepted names.
+    ///
+    /// # Errors
+    /// If no task would wait for the disk of `name`, or if a file operation fails.
+    pub fn accept_disk(&self, name: &DataName) -> Result<Vec<DataName>, DataError> {
+        let records = self.read_disks()?;
+        let former_disk = self.record_name(name).and_then(|it| Some(&records.get(&it)?.disk));
+        let mut accepted = Vec::new();
+        for (other, record) in records.iter().filter(|(_, it)| Some(&it.disk) == former_disk) {
+            let found = self.find_disk(other)?;
+            if !record.disk.is_replaced_by(&found) {
+                continue;
+            }
+            if other.is_bind() && record.is_directory {
+                let mut builder = std::fs::DirBuilder::new();
+                let created = builder.recursive(true).mode(0o755).create(&found.path);
+                created.context("create the bind source", &found.path)?;
+            }
+            self.forget_disk(other)?;
+            self.check_recorded_disk(other)?;
+            accepted.push(other.clone());
+        }
+        if accepted.is_empty() {
+            let cause = format!("the disk of {} has not changed on this node", name.describe());
+            return Err(DataError::Volume(
+                Problem::new(cause)
+                    .about(name)
+                    .mention("", "skep check --cluster")
+                    .advise(" names the data that services wait for, and its node"),
+            ));
+        }
+        Ok(accepted)
+    }
+
+    /// Drops the record of data that skep itself has removed or replaced.
+    pub(in crate::data) fn forget_disk(&self, name: &DataName) -> Result<(), DataError> {
+        self.edit_disks(|records| drop(records.remove(name)))
+    }
+
+    /// The name under which the disk of this data is recorded, if it can have a record. A volume with
+    /// `o=bind` uses the path of its device.
+    fn record_name(&self, name: &DataName) -> Option<DataName> {
+        let path = if name.is_bind() {
+            name.clone()
+        } else if has_options(&self.volume_dir(name)) {
+            let options = options::read(&self.volume_dir(name)).ok()?;
+            let options = MountOptions::parse(&options).ok()?.filter(MountOptions::is_bind)?;
+            DataName::new(clean_path(options.device))
+        } else {
+            return Some(name.clone());
+        };
+        may_hold_data(path.as_str()).then_some(path)
+    }
+
+    /// Whether a volume is on the same mount as the records, and so cannot be missing without them.
+    fn is_beside_data_root(&self, name: &DataName) -> bool {
+        let mount_point = |path: &Path| FileSystem::of(path).ok().map(|it| it.mount_point);
+        mount_point(&self.data_dir(name)) == mount_point(&self.mounter.data_root)
+    }
+
+    fn find_disk(&self, name: &DataName) -> Result<Found, DataError> {
+        let path = self.location(name);
+        let description = format!("the file system of {name}");
+        fs_timeout::run(&path.clone(), name, &description, move || Found::at(&path))
+    }
+
+    fn store_disk(&self, name: &DataName, record: Record) -> Result<(), DataError> {
+        self.edit_disks(|records| {
+            if records.len() >= RECORDS_MAX {
+                log::warn!("{RECORDS_MAX} disks are recorded: forgetting those of unclaimed data");
+                records.retain(|other, _| self.claim(other).is_some());
+            }
+            records.insert(name.clone(), record);
+        })
+    }
+
+    fn read_disks(&self) -> Result<Records, DataError> {
+        let path = self.mounter.data_root.join(FILE);
+        match state_file::read(&path, Kind::DATA_DISKS, VERSION) {
+            Err(err) if err.is_damage() => {
+                log_chain!(error, err, "the disks of the data are recorded again");
+                Ok(Records::new())
+            }
+            result => Ok(result.map_err(|err| failed(&path, err))?.unwrap_or_default()),
+        }
+    }
+
+    /// Reads the records, and writes them if `edit` changes them.
+    fn edit_disks(&self, edit: impl FnOnce(&mut Records)) -> Result<(), DataError> {
+        let _guard = self.disks_lock.lock();
+        let stored = self.read_disks()?;
+        let mut records = stored.clone();
+        edit(&mut records);
+        if records == stored {
+            return Ok(());
+        }
+        let path = self.mounter.data_root.join(FILE);
+        state_file::write(&path, Kind::DATA_DISKS, VERSION, &records)
+            .map_err(|err| failed(&path, err))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skep_base::encoding::wire;
+
+    use super::*;
+
+    /// An empty `id` is an unknown one.
+    fn disk(mount_point: &str, id: &str) -> Disk {
+        Disk { mount_point: mount_point.into(), id: (!id.is_empty()).then(|| id.to_owned()) }
+    }
+
+    #[test]
+    fn a_task_waits_for_an_unmounted_disk_and_refuses_an_empty_substitute() {
+        let (ssd, card) = (disk("/ssd", "a"), disk("/", "root"));
+        for (case, recorded, current, path, waits_if_empty, waits_with_files) in [
+            ("the same disk", &ssd, ssd.clone(), "/ssd/db", false, false),
+            ("its ID is not known yet", &ssd, disk("/ssd", ""), "/ssd/db", false, false),
+            ("not mounted", &ssd, card.clone(), "/ssd", true, true),
+            ("not mounted, without IDs", &disk("/ssd", ""), disk("/", ""), "/ssd/db", true, true),
+            ("swapped", &ssd, disk("/ssd", "b"), "/ssd/db", true, false),
+            ("a link leads elsewhere now", &ssd, card.clone(), "/home/db", true, false),
+            ("a new disk hides the data", &card, ssd.clone(), "/ssd/db", true, false),
+            ("mounted as a whole", &disk("/ssd/db", "a"), ssd.clone(), "/ssd/db", true, false),
+        ] {
+            let waits = [false, true].map(|has_files| {
+                recorded.is_replaced_by(&Found {
+                    path: path.into(),
+                    disk: current.clone(),
+                    has_files,
+                    is_directory: true,
+                    is_persistent: true,
+                })
+            });
+            assert_eq!(waits, [waits_if_empty, waits_with_files], "{case}");
+        }
+    }
+
+    #[test]
+    fn the_file_format_is_stable() {
+        let record = Record { disk: disk("/ssd", "1234-ABCD"), is_directory: true };
+        let records = Records::from([("/ssd/db".into(), record)]);
+        let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
+        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        expect_test::expect_file!["../../../../tests/data/wire/data-disks-level-14.hex"]
+            .assert_eq(&format!("{text}\n"));
+    }
+}

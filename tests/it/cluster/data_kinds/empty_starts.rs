@@ -1,0 +1,259 @@
+//! No service starts on empty data that the user has not chosen, and none gets a second writer.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use super::fixture::{PI1, PI2, PI3, Site};
+use super::read_only::node_on_card;
+use crate::cluster::task_nodes;
+use crate::crash_recovery::power_cut;
+use crate::node::{Node, run_checked};
+use crate::service::task_pid;
+
+const OTHER_DISK: &str = "is no longer on the disk that held it on pi2";
+
+impl Site {
+    /// Mounts a disk at `~/ssd` of pi2 until its next boot. A disk with a new label is empty.
+    fn mount_by_hand(&self, label: &str) {
+        let node = &self.cluster.nodes[PI2];
+        let image = node.dir.join(format!("{label}.img"));
+        if !image.exists() {
+            File::create(&image).unwrap().set_len(32 << 20).unwrap();
+            run_checked(Command::new("mkfs.ext4").arg("-qF").arg(&image));
+        }
+        fs::create_dir_all(self.path(PI2, "~/ssd")).unwrap();
+        let mut mount = Command::new("nsenter");
+        mount.args(["--mount", "--target", &node.daemon_pid().to_string(), "mount", "-o", "loop"]);
+        run_checked(mount.arg(image).arg(self.expand("~/ssd")));
+    }
+
+    fn reboot(&mut self, n: usize) {
+        self.switch_off(n);
+        self.boot(n);
+    }
+
+    /// Waits until a task of the service has an error with this text, and returns the errors.
+    fn wait_for_task_error(&self, service: &str, text: &str) -> String {
+        self.node().wait(&format!("{service} reports: {text}"), || {
+            let errors =
+                self.try_run(&format!("service ps --no-trunc --format {{{{.Error}}}} {service}"));
+            errors.out.contains(text).then_some(errors.out)
+        })
+    }
+
+    /// Waits until a round of the only standby has failed because of the disk.
+    fn wait_for_failed_round(&self) {
+        self.node().wait("a round is refused", || {
+            let standby = &self.node().api("/skep/standbys")[0];
+            let names_disk = standby.to_string().contains("the disk that held it");
+            (names_disk && standby["CanCopy"] != true).then_some(())
+        });
+    }
+
+    /// Waits until a file in the container of a service has this content.
+    fn wait_for_file(&self, service: &str, path: &str, content: &str) {
+        self.wait_for_output(&format!("exec {service} cat {path}"), content);
+    }
+
+    fn set_availability(&self, availability: &str, nodes: &str) {
+        for node in nodes.split(' ') {
+            self.run(&format!("node update --availability {availability} {node}"));
+        }
+    }
+}
+
+#[test]
+fn a_disk_that_was_mounted_by_hand_is_awaited_and_its_standby_keeps_the_data() {
+    let mut site = Site::new(2);
+    site.mount_by_hand("first");
+    site.compose_file(&["db: image: db, volumes: ['~/ssd:/data']"]);
+    site.run("compose up -d");
+    site.wait_on("db", PI2);
+    site.run("compose exec -T db sh -c 'echo first >/data/rows; sync'");
+    site.run("volume standby add --interval 1s --max-pause 20s ~/ssd");
+    site.wait_for_output("volume standby ls --format {{.State}}", "Current\n");
+
+    site.reboot(PI2);
+    site.wait_for_task_error("app_db", OTHER_DISK);
+    assert!(site.service_problems().contains(OTHER_DISK));
+    site.fails("check --cluster --strict");
+    site.wait_for_failed_round();
+    let export = site.fails("volume export -o ../ssd.tar ~/ssd");
+    assert!(export.contains("no longer on the disk"), "{export}");
+
+    site.mount_by_hand("first");
+    site.wait_for_file("app_db", "/data/rows", "first\n");
+    site.wait_for_output("volume standby ls --format {{.State}}", "Current\n");
+
+    // The standby still has the data when the disk is gone for good.
+    site.reboot(PI2);
+    let errors = site.wait_for_task_error("app_db", OTHER_DISK);
+    site.run(&site.remedy(&errors, "volume promote", "~/ssd"));
+    site.wait_on("db", PI1);
+    assert_eq!(site.read("db", "/data/rows"), "first\n");
+}
+
+#[test]
+fn one_command_accepts_a_swapped_disk_for_every_kind_of_mount() {
+    let mut site = Site::new(2);
+    site.mount_by_hand("first");
+    let create = "service create -q --constraint node.hostname==pi2";
+    site.run(&format!(
+        "{create} --name agent --mode global --mount type=bind,src=~/ssd,dst=/data plain"
+    ));
+    site.run("exec agent sh -c 'mkdir /data/device /data/media; echo film >/data/media/film'");
+    let options = "volume-opt=type=none,volume-opt=o=bind,volume-opt=device=~/ssd/device";
+    site.run(&format!("{create} --name volume --mount src=vol,dst=/data,{options} plain"));
+    site.run(&format!(
+        "{create} --name reader --mount type=bind,src=~/ssd/media,dst=/data,ro plain"
+    ));
+    let refusal = site.fails("volume accept-disk --node pi2 ~/ssd");
+    assert!(refusal.contains("has not changed"), "{refusal}");
+
+    site.reboot(PI2);
+    site.mount_by_hand("second");
+    let services = ["agent", "volume", "reader"];
+    let [errors, ..] = services.map(|service| site.wait_for_task_error(service, OTHER_DISK));
+    let accepted = site.run(&site.remedy(&errors, "volume accept-disk", "~/ssd")).out;
+    assert_eq!(accepted, site.expand("~/ssd\n~/ssd/device\n~/ssd/media\n"));
+    for service in services {
+        site.wait_for_output(&format!("exec {service} echo runs"), "runs\n");
+    }
+}
+
+#[test]
+fn service_create_refuses_to_guess_among_copies_or_to_start_beside_them() {
+    let site = Site::new(3);
+    for n in [PI1, PI2] {
+        site.cluster.nodes[n].ok(&["volume", "create", "data"]);
+        fs::write(site.path(n, "data").join("rows"), format!("pi{}\n", n + 1)).unwrap();
+    }
+    site.wait_for_output("volume ls --cluster --format {{.Node}}", "pi1\npi2\n");
+    let create = "service create -q --name db --mount src=data,dst=/data";
+    let refusal = site.fails(&format!("{create} plain"));
+    assert!(refusal.contains("has copies on pi1, pi2"), "{refusal}");
+    site.run(&site.remedy(&refusal, "volume release", "data").replace("NODE", "pi2"));
+
+    let on_pi3 = format!("{create} --constraint node.hostname==pi3 plain");
+    let refusal = site.fails(&on_pi3);
+    assert!(refusal.contains("is on pi2, which the constraints of db exclude"), "{refusal}");
+    site.run(&site.remedy(&refusal, "volume move", "data"));
+    site.run(&on_pi3);
+    site.wait_for_file("db", "/data/rows", "pi2\n");
+}
+
+#[test]
+fn a_single_replica_of_service_create_stays_with_its_bind_and_its_image_volume() {
+    let mut site = Site::new(2);
+    site.put(PI2, "~/files/rows", "bind\n");
+    fs::create_dir(site.path(PI1, "~/files")).unwrap();
+    site.run("service create -q --name bind --mount type=bind,src=~/files,dst=/data plain");
+    site.set_availability("pause", "pi1");
+    site.run("service create -q --name image db");
+    let stateless = [
+        ("reader", "--mount type=bind,src=~/files,dst=/data,ro plain"),
+        ("scratch", "--mount type=volume,dst=/data db"),
+    ];
+    for (name, rest) in stateless {
+        site.run(&format!("service create -q --name {name} {rest}"));
+    }
+    site.set_availability("active", "pi1");
+    site.run("exec image sh -c 'echo image >/data/rows; sync'");
+    site.run("service update -q --force image");
+    site.wait_for_file("image", "/data/rows", "image\n");
+
+    site.switch_off(PI2);
+    for (name, _) in stateless {
+        let has_moved = || task_nodes(site.node(), name).contains(&site.cluster.id(PI1));
+        site.node().wait(&format!("{name} fails over"), || has_moved().then_some(()));
+    }
+    for name in ["bind", "image"] {
+        site.wait_for_task_error(name, "is on pi2, which is down");
+    }
+    site.boot(PI2);
+    for name in ["bind", "image"] {
+        site.wait_for_file(name, "/data/rows", &format!("{name}\n"));
+    }
+}
+
+#[test]
+fn replicas_with_one_volume_name_fail_over_only_to_a_node_that_has_it() {
+    let mut site = Site::new(3);
+    site.set_availability("pause", "pi1");
+    site.run("service create -q --name web --replicas 2 --mount src=files,dst=/data plain");
+    site.set_availability("active", "pi1");
+    site.wait_for_output("volume ls --cluster --format {{.Node}}", "pi2\npi3\n");
+    let wait_for_both_on = |site: &Site, n: usize| {
+        let count = || {
+            task_nodes(site.node(), "web")
+                .into_iter()
+                .filter(|it| *it == site.cluster.id(n))
+                .count()
+        };
+        site.node().wait("both replicas run there", || (count() == 2).then_some(()));
+    };
+    site.switch_off(PI3);
+    wait_for_both_on(&site, PI2);
+
+    site.switch_off(PI2);
+    let errors = site.wait_for_task_error("web", "no node that has the volume files");
+    site.run(&site.remedy(&errors, "volume create", "files"));
+    wait_for_both_on(&site, PI1);
+}
+
+#[test]
+fn a_writer_to_shared_storage_is_dead_before_its_replacement_starts() {
+    let site = Site::new(2);
+    site.set_availability("pause", "pi1");
+    site.compose_file(&[
+        "db: image: plain, volumes: ['~/nas:/data'], x-skep: {shared_binds: true}",
+    ]);
+    site.run("compose up -d");
+    site.set_availability("active", "pi1");
+    let version = || site.run("service inspect --format {{.Version.Index}} app_db").out;
+    let deployed = version();
+    site.run("compose up -d");
+    assert_eq!(version(), deployed, "an unchanged deploy writes nothing");
+
+    let task = site.node().wait_running("app_db", 1).remove(0);
+    let process = Path::new("/proc").join(task_pid(&task).to_string());
+    site.cluster.set_link(PI2, "down");
+    let is_replaced = || task_nodes(site.node(), "app_db").contains(&site.cluster.id(PI1));
+    site.node().wait("the writer stops", || {
+        assert!(!is_replaced() || !process.exists(), "both tasks run at once");
+        (!process.exists()).then_some(())
+    });
+    site.node().wait("the replacement runs", || is_replaced().then_some(()));
+}
+
+#[test]
+fn data_waits_for_a_manager_after_an_unclean_stop_with_a_file_system_error() {
+    let mut site = Site::from_nodes(vec![Node::start(), node_on_card()]);
+    let create = "service create -q --constraint node.hostname==pi2";
+    site.run(&format!("{create} --name db --mount src=data,dst=/data plain"));
+    site.run(&format!("{create} --name web plain"));
+    site.wait_for_output("volume ls --cluster --format {{.Generation}}", "1\n");
+    let script = r#"mount -o remount,errors=continue "$1" &&
+        echo test >"/sys/fs/ext4/$(basename "$(findmnt -no SOURCE "$1")")/trigger_fs_error" &&
+        sync -f "$1" "$1/../disk""#;
+    let data_root = site.cluster.nodes[PI2].data_root();
+    run_checked(Command::new("sh").args(["-c", script, "sh"]).arg(data_root));
+
+    site.cluster.nodes.iter_mut().for_each(power_cut);
+    // The mount namespaces of other nodes may keep the originals. No `fsck` resets the record.
+    let script = r#"for name in data disk; do
+        cp --sparse=always "$1/$name.img" "$1/$name.new" &&
+            mount -o loop,noinit_itable "$1/$name.new" "$1/$name" || exit
+    done"#;
+    run_checked(Command::new("sh").args(["-c", script, "sh"]).arg(&site.cluster.nodes[PI2].dir));
+    site.boot(PI2);
+    site.manager = PI2;
+    site.wait_for_output("exec web echo runs", "runs\n");
+    site.node().wait("db waits for a manager", || {
+        let tasks = site.node().api("/skep/tasks").to_string();
+        tasks.contains("after a file system error").then_some(())
+    });
+    site.boot(PI1);
+    site.wait_for_output("exec db echo runs", "runs\n");
+}
