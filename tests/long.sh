@@ -15,8 +15,8 @@ stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 f
   stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275
   soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30 booted_site:35 arm:60)
 benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
-  proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age project pull
-  stack_config docker_swarm cloud connections metered)
+  proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age
+  standby_promotion project pull stack_config docker_swarm cloud connections metered)
 stage_results=target/long/stages.txt
 
 # Runs SEEDS seeds of each scenario, from SEED_START. The default takes 120 CPU minutes.

@@ -53,6 +53,7 @@ pub mod service;
 pub mod site;
 pub mod spec_check;
 pub mod standby;
+pub mod standby_history;
 pub mod status;
 pub mod task;
 pub mod update_labels;

@@ -12,6 +12,7 @@ use skep_base::time::{Span, Wall};
 use super::engine::state::StandbyState;
 use super::restore_point::Reason;
 use super::service::Labels;
+use super::standby_history::{self, History, HistoryAction, HistoryEvent, HistoryPolicy};
 use super::volume_copy::Stamp;
 use crate::data_name::DataName;
 use crate::problem::{self, Problem};
@@ -99,6 +100,8 @@ pub struct Standby {
     /// The data of a project, whose groups the rounds copy too while they are on the holder.
     #[serde(with = "Since::<12>")]
     pub wanted: Vec<DataName>,
+    #[serde(with = "Since::<14>")]
+    pub history: History,
 }
 
 crate::named_enum! {
@@ -116,13 +119,19 @@ crate::named_enum! {
         Destination = "destination",
         /// The copy has lost files, and the next round makes it again. Only the leader sees this kind.
         LostCopy = "lost-copy",
+        /// The restore points cannot be kept through a promotion.
+        History = "history",
     }
 }
 
 impl FailureKind {
     /// The feature level from which the store keeps this kind.
     pub const fn level(self) -> u32 {
-        if matches!(self, Self::Destination) { DESTINATION_LEVEL } else { ERROR_KIND_LEVEL }
+        match self {
+            Self::History => standby_history::LEVEL,
+            Self::Destination => DESTINATION_LEVEL,
+            _ => ERROR_KIND_LEVEL,
+        }
     }
 
     /// Whether only the user can decide which node's files are right.
@@ -153,6 +162,9 @@ pub struct ReportedCopy {
     pub data: BTreeMap<DataName, Stamp>,
     /// The step of the promotion that has taken its files.
     pub promotion: Option<u64>,
+    /// That promotion has kept the history, and the node still has it.
+    #[serde(with = "Advisory::<14>")]
+    pub has_kept_history: bool,
 }
 
 /// What the store knows about the rounds. It does not change while they succeed.
@@ -272,6 +284,18 @@ pub enum StandbyCommand {
         #[serde(serialize_with = "Since::<11>::variant")]
         id: u64,
     },
+    /// Begins a [`Goal::Promotion`]. The other commands that begin one use [`HistoryPolicy::Prefer`].
+    Promote {
+        #[serde(serialize_with = "Since::<14>::variant")]
+        id: u64,
+        allows_damage: bool,
+        history: HistoryPolicy,
+    },
+    History {
+        #[serde(serialize_with = "Since::<14>::variant")]
+        step: u64,
+        event: HistoryEvent,
+    },
 }
 
 /// What the leader asks of a node. Every request is safe to repeat.
@@ -323,6 +347,8 @@ pub enum NodeAction {
     /// Continues the comparison of all files for this long. Both actions need [`SLICE_LEVEL`].
     SendSlice(Span),
     ReceiveSlice,
+    /// Needs [`standby_history::LEVEL`].
+    History(HistoryAction),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -549,6 +575,12 @@ impl Standby {
     #[must_use]
     pub fn shares_data(&self, other: &Self) -> bool {
         other.copied.data.iter().any(|name| self.covers(name))
+    }
+
+    /// The node that has the restore points.
+    #[must_use]
+    pub fn history_node(&self) -> NodeId {
+        self.history.keeper().unwrap_or(self.node)
     }
 
     /// Whether a switchover is about to turn this node's old files into the copy.

@@ -100,7 +100,8 @@ let need = if self.total > 0 { &format!("the volume needs {total} in total, and"
         })
     }
 
-    fn available(&self) -> Result<u64, PassError> {
+    /// The free bytes beyond the reserve.
+    pub(crate) fn available(&self) -> Result<u64, PassError> {
         let stat = rustix::fs::fstatvfs(self.disk).map_err(|error| {
             PassError::Failed(format!("cannot read the free space: {error}").into())
         })?;

@@ -23,6 +23,7 @@ use skep_model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
     Settings, Standby, StandbyCommand, Summary,
 };
+use skep_model::standby_history::{self, HistoryPolicy};
 use skep_model::status::CANCELLED;
 
 use super::deploy_plan::status;
@@ -149,7 +150,8 @@ pub(super) fn remove(
 }
 
 /// `POST /skep/standbys/{id}/promote`. Without `acceptLoss`, the last round has to succeed.
-/// With it, `allowDamaged` accepts a damaged copy.
+/// With it, `allowDamaged` accepts a damaged copy, and `history` names a [`HistoryPolicy`]. The
+/// default is `prefer`.
 pub(super) fn promote(
     engine: &dyn Engine,
     id: &str,
@@ -157,11 +159,33 @@ pub(super) fn promote(
 ) -> Result<Reply, ApiError> {
     let goal = if request.query.flag("acceptLoss") { Goal::Promotion } else { Goal::Switchover };
     let id = number("the ID", id)?;
-    let command = match goal == Goal::Promotion && request.query.flag("allowDamaged") {
-        true => StandbyCommand::PromoteDamaged { id },
-        false => StandbyCommand::Begin { id, goal },
+    let allows_damage = request.query.flag("allowDamaged");
+    let command = match (goal, history_policy(engine, request)?) {
+        (Goal::Promotion, Some(history)) => StandbyCommand::Promote { id, allows_damage, history },
+        (Goal::Promotion, None) if allows_damage => StandbyCommand::PromoteDamaged { id },
+        _ => StandbyCommand::Begin { id, goal },
     };
     node::retry_while_reconnecting(engine, &|_| send(engine, command.clone()))
+}
+
+/// `None` if the request names no policy.
+fn history_policy(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Option<HistoryPolicy>, ApiError> {
+    let name = request.query.text("history");
+    if name.is_empty() {
+        return Ok(None);
+    }
+    let policy = HistoryPolicy::from_name(name).ok_or_else(|| {
+        ApiError::invalid(format!("history must be require, prefer or discard, not {name:?}"))
+    })?;
+    let level = standby_history::LEVEL;
+    if engine.view()?.cluster.as_ref().is_some_and(|cluster| cluster.feature_level < level) {
+        let cause = format!("keeping the restore points needs feature level {level}");
+        return Err(ApiError::new(409, Problem::new(cause).run("see", "skep help upgrading")));
+    }
+    Ok(Some(policy))
 }
 
 /// `POST /skep/standbys/{id}/restore?point=NUMBER`.
@@ -274,7 +298,19 @@ fn send(engine: &dyn Engine, command: StandbyCommand) -> Result<Reply, ApiError>
     }
 }
 
-fn notices(status: &Status, holder: &str) -> Vec<String> {
+fn history_notice(record: &Standby, is_node_removed: bool) -> Option<String> {
+    let (loss, name) = (&record.history.loss, record.name.argument());
+    if loss.is_empty() {
+        return None;
+    }
+    let node = if is_node_removed { String::new() } else { format!(" --node {}", record.node) };
+    Some(format!(
+        "the restore points from before the last promotion are lost: {loss}. To dismiss this \
+         notice, run 'skep volume standby add --detach{node} {name}'"
+    ))
+}
+
+fn round_notices(status: &Status, holder: &str) -> Vec<String> {
     let Some((_, summary)) = status.last_round else { return Vec::new() };
     let wear =
         summary.daily_bytes.filter(|it| *it > WEAR_DAILY_BYTES && status.rounds >= WEAR_ROUNDS_MIN);
@@ -309,6 +345,17 @@ fn explain_long_pauses(percent: u64, summary: &Summary) -> String {
     )
 }
 
+fn last_round(status: &Status) -> Option<json::StandbyRound> {
+    status.last_round.map(|(_, summary)| json::StandbyRound {
+        number: status.rounds,
+        duration: status.duration.as_nanos(),
+        pause: summary.pause.as_nanos(),
+        sent_bytes: summary.sent_bytes,
+        files: summary.size.files,
+        bytes: summary.size.bytes,
+    })
+}
+
 fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let name = |id: NodeId| {
         let node = view.nodes.iter().find(|(it, _)| it.id == id);
@@ -332,6 +379,8 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         settings.failover_after.and(failover_obstacle(nodes, Some(record.copied.holder)));
     let summary = status.last_round.map(|it| it.1);
     let mut details = Details::default();
+    let mut notices = round_notices(&status, &name(record.copied.holder));
+    notices.extend(history_notice(record, node_removed));
     json::Standby {
         id: record.id.to_string(),
         step: record.step.to_string(),
@@ -347,17 +396,13 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         node_id: record.node.to_string(),
         node_name: name(record.node),
         node_removed,
+        history_node_id: record.history.keeper().map(|id| id.to_string()).unwrap_or_default(),
+        history_node_name: record.history.keeper().map(name).unwrap_or_default(),
+        history_loss: record.history.loss.to_string(),
         state,
         settings: Settings { max_age: Some(settings.max_age()), ..settings }.into(),
         age: status.last_round.map(|it| it.0.as_nanos()),
-        last_round: status.last_round.map(|(_, it)| json::StandbyRound {
-            number: status.rounds,
-            duration: status.duration.as_nanos(),
-            pause: it.pause.as_nanos(),
-            sent_bytes: it.sent_bytes,
-            files: it.size.files,
-            bytes: it.size.bytes,
-        }),
+        last_round: last_round(&status),
         method: summary
             .map_or("", |it| if it.method == Method::Hint { "hint" } else { "scan" })
             .to_owned(),
@@ -366,7 +411,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
             .unwrap_or_default()
             .to_owned(),
         daily_bytes: summary.and_then(|it| it.daily_bytes),
-        notices: notices(&status, &name(record.copied.holder)),
+        notices,
         can_copy: status.can_copy,
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),

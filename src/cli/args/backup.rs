@@ -58,6 +58,9 @@ pub struct Takeover {
     /// promote a copy even if some of its files are damaged
     #[argh(switch)]
     pub allow_damaged: bool,
+    /// promote even if the restore points cannot be kept for lack of room or time
+    #[argh(switch)]
+    pub allow_history_loss: bool,
     /// do not prompt for confirmation
     #[argh(switch, short = 'f')]
     pub force: bool,

@@ -97,6 +97,9 @@ pub struct Promote {
     /// use the copy even if files in it are damaged, when it cannot be repaired
     #[argh(switch)]
     pub allow_damaged: bool,
+    /// promote even if the restore points cannot be kept for lack of room or time
+    #[argh(switch)]
+    pub allow_history_loss: bool,
     /// do not prompt for confirmation, and accept the loss of writes that cannot be copied
     #[argh(switch, short = 'f')]
     pub force: bool,

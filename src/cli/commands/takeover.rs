@@ -44,10 +44,12 @@ pub(crate) fn run(args: &Takeover, ctx: &mut Context) -> Result<(), CliError> {
             standby::ask(&describe(&plan, time), args.force, ctx)?;
         }
     }
+    let Takeover { allow_damaged, allow_history_loss, force, .. } = *args;
+    let consent = standby::Consent { allow_damaged, allow_history_loss, force };
     let mut failures = Vec::new();
     for Promotion { id, data, node_id, node_name, .. } in &plan.promotions {
         let names = DataName::join(data, ", ");
-        match standby::promote_after_loss(id, args.allow_damaged, ctx)? {
+        match standby::promote_after_loss(id, consent, ctx)? {
             None => {
                 ctx.print_line(&format!("{names} is now on {node_name}."))?;
                 binds::report_replaced_edits(data, node_id, node_name, ctx)?;
@@ -138,6 +140,10 @@ fn describe(plan: &TakeoverPlan, backup_time: jiff::Timestamp) -> String {
             Machine { name: &promotion.holder_name, architecture: &promotion.holder_architecture },
             Machine { name: node_name, architecture: &promotion.node_architecture },
         ));
+    }
+    if !plan.promotions.is_empty() {
+        let can_keep = plan.promotions.iter().all(|it| it.can_keep_history);
+        lines.push(standby::describe_history(can_keep));
     }
     lines.extend(plan.resumed.iter().map(|it| {
         format!(

@@ -5,6 +5,7 @@ use std::cell::Cell;
 use skep_logic::standby::io::{Action, Operation};
 use skep_logic::volume_moves::io::Failure;
 use skep_model::standby::{FailureKind, NodeAction, Summary};
+use skep_model::standby_history::HistoryAction;
 use skep_transfer::Message;
 
 use super::link::Links;
@@ -16,8 +17,8 @@ pub(super) fn perform(
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<Summary, Failure> {
     use NodeAction::{
-        ReceiveHistory, ReceiveRestore, ReceiveRound, ReceiveSlice, SendHistory, SendRestore,
-        SendRound, SendSlice,
+        History, ReceiveHistory, ReceiveRestore, ReceiveRound, ReceiveSlice, SendHistory,
+        SendRestore, SendRound, SendSlice,
     };
     let (holder, standby, summary) = (operation.holder, operation.standby, Cell::default());
     let request = |action| Message::Standby(operation.request(action));
@@ -34,6 +35,12 @@ pub(super) fn perform(
         Action::Slice(length) => copy(holder, SendSlice(length), standby, ReceiveSlice),
         Action::StageRestore(point) => copy(standby, SendRestore(point), holder, ReceiveRestore),
         Action::CopyHistory => copy(holder, SendHistory, standby, ReceiveHistory),
+        Action::KeptRound(round) => {
+            copy(holder, SendRound(round), standby, History(HistoryAction::ReceiveRound(round)))
+        }
+        Action::CopyKeptHistory => {
+            copy(holder, History(HistoryAction::Send), standby, History(HistoryAction::Receive))
+        }
         Action::OnHolder(action) => links.call(holder, request(action)),
         Action::OnStandby(action) => links.call(standby, request(action)),
         Action::Prefetch(ref image) => links

@@ -17,6 +17,7 @@ use skep_model::object::{Meta, Object};
 use skep_model::problem::Problem;
 use skep_model::service::Service;
 use skep_model::standby::{Freshness, Phase, RESOURCE_KIND, Standby};
+use skep_model::standby_history;
 use skep_model::status::Hold;
 use skep_model::volume::Claim;
 
@@ -186,6 +187,7 @@ pub fn plan(store: &Store, local: NodeId, presence: &BTreeMap<NodeId, Presence>)
         id: it.id.to_string(),
         data: it.copied.data.clone(),
         excluded: it.excluded.clone(),
+        can_keep_history: catalog.has_level(standby_history::LEVEL, &[it.node]),
         node_id: it.node.to_string(),
         node_name: catalog.node_name(it.node),
         node_architecture: architecture(it.node),

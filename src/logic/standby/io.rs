@@ -53,6 +53,11 @@ pub enum Action {
     StageRestore(u64),
     /// Copies the history from the new holder to the old one, which is now the standby.
     CopyHistory,
+    /// Copies the history that a promotion has kept to the new standby, with its files. The
+    /// operation's holder is the node that has kept it.
+    CopyKeptHistory,
+    /// A round to a kept history. The operation's standby is the node that has kept it.
+    KeptRound(Round),
     OnHolder(NodeAction),
     OnStandby(NodeAction),
     /// Continues the comparison of all files for this long.

@@ -10,7 +10,8 @@
 //! Verifying   on the holder  holder    before a switchover: a round that compares all files;
 //!                                      checks the destinations
 //! Stopping    stop and wait  holder    waits for the tasks or their leases; a last round if possible;
-//!                                      checks the copy, or sends the holder the changes of a restore
+//!                                      checks the copy and keeps its history, or sends the holder the
+//!                                      changes of a restore
 //! Publishing  wait           standby   turns the copy into volumes; the nodes then swap their roles;
 //!                                      a switchover that fails here rolls back to the holder
 //! Reversing   on the holder  holder    after a switchover: gives the old holder the history, and has it

@@ -87,6 +87,8 @@ engine! {
         always { id: String = "ID", data: Vec<DataName>, node_id: String = "NodeID", node_name: String }
         omit {
             excluded: Vec<DataName>,
+            /// The cluster's feature level lets the promotion keep the restore points.
+            can_keep_history: bool,
             /// Of the newest restore point, if the copy is on this node.
             time: String,
             /// When the holder shut down, if that copy has all its writes up to then.

@@ -28,6 +28,11 @@ engine! {
             step: String,
             /// The standby's node was removed from the swarm.
             node_removed: bool,
+            /// The promoted node that has the restore points, until the standby has received them.
+            history_node_id: String = "HistoryNodeID",
+            history_node_name: String,
+            /// Why the restore points from before the last promotion were lost. A notice repeats it.
+            history_loss: String,
             /// The group's data that is not copied.
             excluded: Vec<DataName>,
             /// The copy has every write that is older than this. Absent if that is unknown.
@@ -135,6 +140,16 @@ impl Standby {
     #[must_use]
     pub fn has_current_data(&self) -> bool {
         self.state == StandbyState::Current || self.lacks_only_image
+    }
+
+    /// The ID and the name of the node that has the restore points.
+    #[must_use]
+    pub fn history_node(&self) -> (&str, &str) {
+        if self.history_node_id.is_empty() {
+            (&self.node_id, &self.node_name)
+        } else {
+            (&self.history_node_id, &self.history_node_name)
+        }
     }
 
     /// Whether it has an automatic failover that can work on this cluster's nodes.

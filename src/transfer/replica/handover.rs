@@ -1,5 +1,9 @@
-//! Carries the history to the old holder after a switchover. That node's files equal the newest
-//! point, so the undo logs apply to them unchanged.
+//! Carries the history from a promoted node to the new standby.
+//!
+//! The undo logs apply to the files of the newest point. After any promotion but a switchover, those
+//! files are in the [kept history](super::kept), and are sent with the logs.
+//!
+//! After a switchover, the old holder's own files equal the newest point, so they are not sent:
 //!
 //! ```text
 //! undo/former/KEY/_data    on the new holder: the members that only earlier points have
@@ -12,10 +16,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use skep_base::collections::BTreeSet;
+use skep_base::id::NodeId;
 use skep_base::io_error::ignore_not_found;
 use skep_model::data_name::DataName;
-use skep_model::restore_point::POINTS_MAX;
+use skep_model::restore_point::{POINTS_MAX, Point};
+use skep_model::standby::FailureKind;
 
 use super::{Members, Memory, Replica, State, create_dir};
 use crate::rounds::undo::{SegmentWriter, read_segment};
@@ -42,18 +47,47 @@ impl Replica {
         u64::try_from(micros).unwrap_or(0)
     }
 
-    /// Sends the points that can still be restored. `members` are those of the new holder.
+    /// Sends the history after a switchover. `members` are those of the new holder.
     pub fn send_history(
         mut self,
         members: Members,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        let is_damaged = |it| !self.log(it).is_intact().unwrap_or(false);
-        let lost = self.state.points.iter().rposition(is_damaged).map_or(0, |at| at + 1);
-        self.state.points.drain(..lost);
+        self.forget_damaged_points();
         let state = State { members, points: Vec::new(), ..self.state.clone() };
         let published = postcard::to_vec(&self.publication_clock()).unwrap_or_default();
         channel.send_data(&Message::History(Box::new(state)), &published)?;
+        let former = self.state.former_members().iter().fold(Tree::default(), |tree, name| {
+            tree.with(name, self.former_dir().join(Tree::key(name)).join("_data"))
+        });
+        self.send_points_and_files(&former, channel)
+    }
+
+    /// Sends a kept history. `sender` is this node.
+    pub fn send_kept_history(
+        mut self,
+        sender: Option<NodeId>,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        self.require_complete()?;
+        self.forget_damaged_points();
+        let state = State { node: sender, points: Vec::new(), ..self.state.clone() };
+        channel.send(&Message::History(Box::new(state)))?;
+        self.send_points_and_files(&self.tree(&self.stored_members()), channel)
+    }
+
+    /// A damaged log makes its point and all earlier ones useless.
+    fn forget_damaged_points(&mut self) {
+        let is_damaged = |it| !self.log(it).is_intact().unwrap_or(false);
+        let lost = self.state.points.iter().rposition(is_damaged).map_or(0, |at| at + 1);
+        self.state.points.drain(..lost);
+    }
+
+    fn send_points_and_files(
+        &self,
+        files: &Tree,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
         for point in &self.state.points {
             channel.send(&Message::Point(point.clone()))?;
             for path in self.log(point).paths() {
@@ -62,10 +96,7 @@ impl Replica {
             }
         }
         channel.send(&Message::End)?;
-        let former = self.state.former_members().iter().fold(Tree::default(), |tree, name| {
-            tree.with(name, self.former_dir().join(Tree::key(name)).join("_data"))
-        });
-        rounds::copy(&former, channel)?;
+        rounds::copy(files, channel)?;
         channel.send(&Message::End)?;
         channel.expect(&Message::Done)
     }
@@ -90,16 +121,59 @@ impl Replica {
         {
             return Err(PassError::Failed("the node already has a history".into()));
         }
+        let state = self.receive_points(empty, sent, reserve, channel)?;
+        self.receive_files(&state, &state.former_members(), reserve, channel)?;
+        Self { directory: self.directory.join("undo"), state }.save()?;
+        Ok(memory)
+    }
+
+    /// Makes a kept history this node's copy. `empty` has the id, name and node of the new standby.
+    pub fn receive_kept_history(
+        &mut self,
+        empty: State,
+        reserve: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        let Message::History(sent) = channel.receive()? else {
+            return Err(PassError::protocol("no history"));
+        };
+        // A repeated delivery replaces the first, because a restore may have added a point since.
+        // Only a round sets the source clock.
+        let is_repeated = self.state.id == empty.id && self.state.summary.source_clock == 0;
+        if self.state.id > empty.id || (self.is_complete() && !is_repeated) {
+            let cause = "the node already has other restore points";
+            return Err(PassError::FailedWith(FailureKind::History, cause.into()));
+        }
+        let state = self.receive_points(empty, *sent, reserve, channel)?;
+        self.receive_files(&state, &state.all_members(), reserve, channel)?;
+        self.commit_history(state)
+    }
+
+    /// Empties the replica, and stores the undo logs. Returns the state that it will have once it
+    /// also has the files.
+    fn receive_points(
+        &mut self,
+        empty: State,
+        sent: State,
+        reserve: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<State, PassError> {
+        // A complete copy must not lose its files before its state, and a promoted one must not lose
+        // its state before its files.
+        if self.is_complete() {
+            self.state = empty.clone();
+            self.save()?;
+        }
+        self.delete_kept_history()?;
         self.clear()?;
         create_dir(&self.directory).map_err(self.failed())?;
         self.state = empty.clone();
         self.save()?;
-        let mut state =
-            State { holder: sent.node, members: sent.members, summary: sent.summary, ..empty };
+
         let disk = File::open(&self.directory).map_err(self.failed())?;
-        let space = || Space::unsized_copy(&disk, reserve);
+        let mut points = Vec::<Point>::new();
         while let Message::Point(point) = channel.receive()? {
-            if state.points.len() > 2 * POINTS_MAX {
+            if points.len() > 2 * POINTS_MAX {
                 return Err(PassError::protocol("too many restore points"));
             }
             let log = self.log(&point);
@@ -107,22 +181,38 @@ impl Replica {
             for path in log.paths() {
                 let mut segment = SegmentWriter::create(path)?;
                 segment.enable_compression();
-                receive_changes(&mut segment, space(), channel)?;
+                receive_changes(&mut segment, Space::unsized_copy(&disk, reserve), channel)?;
                 segment.finish()?;
             }
-            state.points.push(point);
+            points.push(point);
         }
-        let former = state.former_members();
-        for name in former.iter().chain(state.members.keys()) {
+        Ok(State {
+            holder: sent.node,
+            members: sent.members,
+            summary: sent.summary,
+            points,
+            ..empty
+        })
+    }
+
+    /// Stores the files of the members `names`, and makes everything durable.
+    fn receive_files(
+        &self,
+        state: &State,
+        names: &[DataName],
+        reserve: u64,
+        channel: &mut Channel<'_>,
+    ) -> Result<(), PassError> {
+        for name in names.iter().chain(state.members.keys()) {
             create_dir(&self.member_dir(name)).map_err(self.failed())?;
         }
-        let tree = self.tree(&former);
+        let disk = File::open(&self.directory).map_err(self.failed())?;
+        let space = || Space::unsized_copy(&disk, reserve);
+        let tree = self.tree(names);
         let mut applier = Applier::new(&tree, space());
         receive_changes(&mut applier, space(), channel)?;
         applier.write(Change::EndOfPass, &[])?;
-        rustix::fs::syncfs(&disk).map_err(std::io::Error::from).map_err(self.failed())?;
-        Self { directory: self.directory.join("undo"), state }.save()?;
-        Ok(memory)
+        rustix::fs::syncfs(&disk).map_err(std::io::Error::from).map_err(self.failed())
     }
 
     /// The state that [`Self::receive_history`] has stored for this standby.
@@ -133,7 +223,7 @@ impl Replica {
     /// Completes the copy, once it has the files of all members.
     pub fn commit_history(&mut self, state: State) -> Result<(), PassError> {
         self.state = state;
-        // That time is of this node's clock, and says nothing about the new holder's files.
+        // That time is of the old holder's clock, and says nothing about the new holder's files.
         self.state.summary.source_clock = 0;
         log_err!(
             warn,
@@ -155,8 +245,7 @@ impl Replica {
 
 impl State {
     fn former_members(&self) -> Vec<DataName> {
-        let all = BTreeSet::from_iter(self.points.iter().flat_map(|it| &it.data).cloned());
-        all.into_iter().filter(|it| !self.members.contains_key(it)).collect()
+        self.all_members().into_iter().filter(|it| !self.members.contains_key(it)).collect()
     }
 }
 

@@ -7,6 +7,7 @@
 //! checksums          the checksums of the files' content
 //! data/KEY/_data     the files of one volume or bind source
 //! undo/NUMBER/       the log that leads back to this point from the next one
+//! kept/              a second replica, with which the history outlasts a promotion
 //! ```
 //!
 //! **Invariant:** the files with the newest point's log applied are exactly that point. That log
@@ -16,6 +17,7 @@ mod checksums;
 mod damage;
 mod handover;
 mod history;
+mod kept;
 mod origin;
 
 use std::fs::File;
@@ -81,6 +83,14 @@ pub struct State {
     pub promotion: Option<u64>,
     /// Damage has destroyed the points, and no round has ended since.
     pub(super) is_damaged: bool,
+}
+
+impl State {
+    /// The members of all points, sorted.
+    fn all_members(&self) -> Vec<DataName> {
+        let names = self.points.iter().flat_map(|point| &point.data).cloned();
+        Vec::from_iter(BTreeSet::from_iter(names))
+    }
 }
 
 /// What a standby remembers between rounds.
@@ -172,6 +182,7 @@ impl Replica {
         let (begin, names) = (Begin::receive(channel)?, Vec::from_iter(members.keys().cloned()));
         let counts = exchange::announced_counts(channel);
         let is_rewound = self.check_origin(round, &members, counts.as_ref())?;
+        self.delete_kept_history()?;
         let checksums = memory.checksums.take().filter(ChecksumLog::is_unchanged);
         let is_known = begin.continues(std::mem::take(&mut memory.token))
             && checksums.is_some()
@@ -314,18 +325,19 @@ impl Replica {
 
     /// `None` during the first copy, and while a promotion has yet to take some files.
     pub fn into_report(self) -> Option<ReportedCopy> {
+        let has_kept_history = matches!(self.kept_history(), Ok(Some(_)));
         let State { id, name, holder, members, promotion, .. } = self.state;
         let holder =
             holder.filter(|_| promotion.is_none() || !self.directory.join("data").exists())?;
         let data = members.into_iter().map(|(name, it)| (name, it.stamp)).collect();
-        Some(ReportedCopy { id, name, holder, data, promotion })
+        Some(ReportedCopy { id, name, holder, data, promotion, has_kept_history })
     }
 
     pub fn has_unfinished_round(&self) -> bool {
         !matches!(self.open_log(), Ok(Some(Log { segments: 0, .. })))
     }
 
-    /// Deletes the files and the history, but not the state.
+    /// Deletes the files and the history, but neither the state nor a kept history.
     pub fn clear(&self) -> Result<(), PassError> {
         ["data", checksums::FILE, damage::FILE_LIST, origin::FILE, "undo"]
             .iter()
@@ -364,9 +376,9 @@ impl Replica {
 
     /// The unfinished round may also have changed a volume that only earlier points have.
     fn roll_back(&self, log: Log) -> Result<(), PassError> {
-        let names = BTreeSet::from_iter(self.state.points.iter().flat_map(|it| &it.data).cloned());
+        let names = self.state.all_members();
         names.iter().try_for_each(|it| create_dir(&self.member_dir(it))).map_err(self.failed())?;
-        log.roll_back(&self.tree(&Vec::from_iter(names)))
+        log.roll_back(&self.tree(&names))
     }
 
     /// Records the round in the state, unless it equals the newest point.

@@ -233,6 +233,34 @@ fn the_messages_of_a_comparison_keep_their_encoding() {
     assert_eq!(postcard::to_vec(&actions).unwrap(), [16, 7, 17]);
 }
 
+#[test]
+fn the_requests_about_a_kept_history_keep_their_encoding() {
+    use skep_model::standby_history::HistoryAction;
+    let round = Round {
+        holder: NodeId::new(1),
+        started: Wall(2),
+        reason: Reason::Restore,
+        max_pause: Span(3),
+        history_bytes: 4,
+        is_compact: true,
+        has_slices: true,
+    };
+    let actions = [
+        HistoryAction::Keep(Span(7)),
+        HistoryAction::ReceiveRound(round),
+        HistoryAction::Thin(round),
+        HistoryAction::Send,
+        HistoryAction::Receive,
+        HistoryAction::Delete,
+    ];
+    let lines = actions.map(|action| {
+        let bytes = postcard::to_vec(&NodeAction::History(action)).unwrap();
+        String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))) + "\n"
+    });
+    expect_test::expect_file!["../../../tests/data/wire/kept-history-requests-level-14.hex"]
+        .assert_eq(&lines.concat());
+}
+
 fn standby_requests(holder: NodeId, data: &[DataName]) -> [Message; 9] {
     use NodeAction::*;
     let round = Round {

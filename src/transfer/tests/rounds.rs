@@ -214,6 +214,39 @@ fn settle() {
 }
 
 #[test]
+fn a_kept_history_is_complete_or_absent_and_counts_only_after_the_promotion() {
+    let mut pair = Pair::new("kept");
+    for content in ["old", "new"] {
+        fs::write(pair.trees.source.join("row"), content).unwrap();
+        pair.round().unwrap();
+    }
+    let (directory, patience) = (pair.trees.target.join("kept"), Span::from_secs(600));
+    let refusals = [(u64::MAX, patience, "of space"), (0, Span::ZERO, "would take more than")];
+    for (reserve, delay_max, cause) in refusals {
+        let error = pair.replica().copy_history(reserve, delay_max).unwrap_err();
+        assert!(error.to_string().contains(cause) && !directory.exists(), "{error}");
+    }
+
+    // The promotion aborts, and the next round deletes what it has left.
+    pair.replica().copy_history(0, patience).unwrap();
+    assert!(pair.replica().kept_history().unwrap().is_none());
+    pair.round().unwrap();
+    assert!(!directory.exists());
+
+    // A power cut has left a part of the files, and the next attempt starts again.
+    pair.replica().copy_history(0, patience).unwrap();
+    fs::remove_file(directory.join("state")).unwrap();
+    remove_tree(&directory.join("undo")).unwrap();
+    let (mut replica, expected) = (pair.replica(), [pair.restored(1), pair.restored(2)]);
+    replica.copy_history(0, patience).unwrap();
+
+    replica.state.promotion = Some(2);
+    replica.clear().unwrap();
+    pair.trees.target = replica.into_history().unwrap().directory;
+    assert_eq!([pair.restored(1), pair.restored(2)], expected);
+}
+
+#[test]
 #[ignore = "needs root to copy hard links: sudo tests/run.sh privileged"]
 fn every_restore_point_equals_its_instant_whatever_interrupts_the_rounds() {
     let (mut failed, mut merged) = (0, 0);

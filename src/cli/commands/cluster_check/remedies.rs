@@ -84,6 +84,11 @@ pub(super) fn of_standby(
         Problem::default()
             .mention("Continue from the newer copy with", promote)
             .mention(", or from the older one with", release)
+    } else if standby.node_removed && !standby.history_node_id.is_empty() {
+        // A removal would delete the restore points that the new standby inherits.
+        Problem::default()
+            .mention("Run", format!("skep volume standby add {name}"))
+            .advise(" for another node")
     } else if standby.node_removed {
         Problem::default()
             .mention("Run", remove)
@@ -93,7 +98,9 @@ pub(super) fn of_standby(
         if !is_complete {
             text = format!("{node} is down, and gets its copy when it is back");
         }
-        start(node).mention(", or give up its copy with", remove)
+        let points =
+            if standby.history_node_id.is_empty() { "" } else { " and the restore points" };
+        start(node).mention(format!(", or give up its copy{points} with"), remove)
     } else if !is_up(&standby.holder_id) {
         after_lost_holder(standby, start(holder), promote)
     } else if !is_complete && standby.problem.is_empty() {

@@ -9,7 +9,7 @@ use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 
-use super::{PATH, ask, fetch, find, names, normalize, services, watch};
+use super::{PATH, ask, fetch, find, names, node_id, normalize, services, watch};
 use crate::args::standby::{History, Restore};
 use crate::client::{Client, encode};
 use crate::commands::service::logs::parse_time;
@@ -51,13 +51,14 @@ impl Points {
                 node.is_none()
                     && !standby.covers(name)
                     && client
-                        .on_node(&standby.node_id)
+                        .on_node(standby.history_node().0)
                         .get::<Vec<RestorePoint>>(&path)
                         .is_ok_and(|points| !points.is_empty())
             };
-            let standby = find(client, name, node)
+            let standby = find_history(client, name, node)
                 .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))?;
-            (client.on_node(&standby.node_id), standby.node_name)
+            let (node_id, node_name) = standby.history_node();
+            (client.on_node(node_id), node_name.to_owned())
         };
         let all: Vec<RestorePoint> = client.get(&path)?;
         if all.is_empty() {
@@ -88,6 +89,22 @@ impl Points {
             )
         })
     }
+}
+
+/// Like [`find`], but `node` may also name the promoted node that still has the restore points. Those
+/// are the choice if no other standby has any.
+fn find_history(client: &Client, name: &DataName, node: Option<&str>) -> Result<Standby, CliError> {
+    find(client, name, node).or_else(|error| {
+        let Ok(wanted) = node_id(client, node) else { return Err(error) };
+        let mut all = fetch(client)?;
+        all.retain(|it| it.covers(name) && it.state != StandbyState::Removing);
+        let are_all_incomplete = all.iter().all(|it| it.state == StandbyState::Incomplete);
+        let is_meant = |standby: &Standby| {
+            !standby.history_node_id.is_empty()
+                && wanted.as_ref().map_or(are_all_incomplete, |id| *id == standby.history_node_id)
+        };
+        all.into_iter().find(is_meant).ok_or(error)
+    })
 }
 
 pub(in crate::commands) fn list(args: &History, ctx: &mut Context) -> Result<(), CliError> {
@@ -132,7 +149,7 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
         points.client.post_within::<String>(&path, COPY_TIMEOUT_SECS)?;
         return ctx.print_line(new);
     }
-    let standby = find(&ctx.client, &name, node)?;
+    let standby = find_history(&ctx.client, &name, node)?;
     let remedy = Problem::default().mention(
         "copy the restore point into a new volume with",
         format!("skep volume restore --at TIME --into NEW {}", name.argument()),
@@ -196,7 +213,7 @@ fn configuration_warning(
          volume on {}, for example with 'skep volume restore --at TIME --into NAME {}'.",
         escape::single_line(&paths),
         standby.holder_name,
-        standby.node_name,
+        standby.history_node().1,
         escape::single_line(&example.argument())
     )))
 }

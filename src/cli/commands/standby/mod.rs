@@ -3,6 +3,7 @@
 pub(super) mod alarm;
 mod detached;
 pub(super) mod history;
+mod history_loss;
 mod promote;
 mod services;
 pub(super) mod switchover;
@@ -22,6 +23,7 @@ use skep_model::protocol::delivery::clean_path;
 use skep_model::standby::FailureKind;
 use skep_model::standby::{EXCLUSION_LEVEL, Settings};
 
+pub(super) use self::history_loss::{Consent, describe_history};
 pub(super) use self::promote::{promote, promote_after_loss};
 use crate::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
 use crate::client::data::feature_level;
@@ -312,9 +314,11 @@ pub(super) fn delete(standbys: &[Standby], force: bool, ctx: &mut Context) -> Re
         } else {
             String::new()
         };
-        format!(
-            "WARNING! This deletes the copy of {data} on {node}, with its restore points.{risk}"
-        )
+        let points = match standby.history_node_name.as_str() {
+            "" => "with its restore points".to_owned(),
+            keeper => format!("and the restore points on {keeper}"),
+        };
+        format!("WARNING! This deletes the copy of {data} on {node}, {points}.{risk}")
     };
     if !force && !confirm(ctx, &Vec::from_iter(standbys.iter().map(warning)).join("\n"))? {
         return Err(plain("the standby was not removed"));

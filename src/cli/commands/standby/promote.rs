@@ -7,7 +7,9 @@ use skep_model::engine::state::StandbyState;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
+use skep_model::standby_history::HistoryPolicy;
 
+use super::history_loss::{Consent, can_keep_history, describe_history, promote_with_loss};
 use super::{PATH, age, ask, fetch, find, names, normalize, switchover, watch};
 use crate::args::standby::Promote;
 use crate::client::{Client, data};
@@ -23,6 +25,8 @@ pub(super) enum Loss {
     Refused,
     Accepted {
         allow_damaged: bool,
+        /// `None` if the cluster's feature level has no policies.
+        history: Option<HistoryPolicy>,
     },
 }
 
@@ -31,8 +35,9 @@ impl Loss {
     pub(super) fn path(self, standby: &Standby) -> String {
         let query = match self {
             Self::Refused => "acceptLoss=false".to_owned(),
-            Self::Accepted { allow_damaged } => {
-                format!("acceptLoss=true&allowDamaged={allow_damaged}")
+            Self::Accepted { allow_damaged, history } => {
+                let history = history.map(HistoryPolicy::as_str).unwrap_or_default();
+                format!("acceptLoss=true&allowDamaged={allow_damaged}&history={history}")
             }
         };
         format!("{PATH}/{}/promote?{query}", standby.id)
@@ -42,8 +47,8 @@ impl Loss {
 /// Why a standby was not promoted.
 #[derive(Debug)]
 pub(super) struct Failure {
-    kind: FailureKind,
-    cause: Problem,
+    pub(super) kind: FailureKind,
+    pub(super) cause: Problem,
 }
 
 impl Failure {
@@ -68,7 +73,10 @@ const fn may_lose_writes(kind: FailureKind, allow_damaged: bool) -> bool {
     match kind {
         FailureKind::Other | FailureKind::OutOfSpace | FailureKind::OlderSource => true,
         FailureKind::ContentMismatch => allow_damaged,
-        FailureKind::Cancelled | FailureKind::Destination | FailureKind::LostCopy => false,
+        FailureKind::Cancelled
+        | FailureKind::Destination
+        | FailureKind::LostCopy
+        | FailureKind::History => false,
     }
 }
 
@@ -87,20 +95,21 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
                 .run("see", "skep volume standby ls"),
         ));
     }
-    let allow_damaged = args.allow_damaged;
+    let Promote { allow_damaged, allow_history_loss, force, .. } = *args;
+    let consent = Consent { allow_damaged, allow_history_loss, force };
+    let history = describe_history(can_keep_history(&ctx.client)?);
     let is_damaged = !may_lose_writes(standby.problem_kind(), allow_damaged);
-    let warning = |cause: &str| loss_warning(cause, from);
-    // The user may have repaired the file since the last round.
-    let accepted = Loss::Accepted { allow_damaged };
+    let warning = |cause: &str| format!("{}\n{history}", loss_warning(cause, from));
     let missing = standby.can_copy.then(|| missing_data(&standby, &ctx.client)).flatten();
     let can_copy = standby.can_copy && missing.is_none();
-    let mut loss = if can_copy || is_damaged { Loss::Refused } else { accepted };
-    let effect = if loss == Loss::Refused {
+    // The user may have repaired the file since the last round.
+    let mut is_lossless = can_copy || is_damaged;
+    let effect = if is_lossless {
         switchover::describe(&standby, &ctx.client)?
     } else if standby.problem_kind() == FailureKind::OlderSource {
         format!(
             "The services continue from that copy. {from} sets its older files aside, with what was \
-             written to them since.\nThe restore points are deleted."
+             written to them since.\n{history}"
         )
     } else {
         warning(missing.as_ref().unwrap_or(&standby.problem))
@@ -112,18 +121,13 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
     question.extend(architecture::between(&ctx.client, &standby.holder_id, &standby.node_id));
     super::explain_exclusions(&standby, ctx)?;
     ask(&question.join("\n"), args.force, ctx)?;
-    // The leader may have found an old disk image while the question was open.
-    let is_behind = |it: &Standby| {
-        it.id == standby.id && it.state == StandbyState::Behind && !it.lacks_only_image
+    check_not_fallen_behind(&standby, &ctx.client)?;
+    let may_retry = force && is_lossless;
+    let mut failure = if is_lossless {
+        attempt(&standby, Some(Loss::Refused), may_retry, ctx)?
+    } else {
+        promote_with_loss(&standby, consent, ctx)?
     };
-    if !is_behind(&standby) && fetch(&ctx.client)?.iter().any(is_behind) {
-        return Err(plain(format!(
-            "the standby was not promoted: the copy on {to} has fallen behind since its age was \
-             shown: run the command again"
-        )));
-    }
-    let may_retry = args.force && loss == Loss::Refused;
-    let mut failure = attempt(&standby, Some(loss), may_retry, ctx)?;
     if let Some(first) = &mut failure {
         let has_own_remedy =
             matches!(first.kind, FailureKind::ContentMismatch | FailureKind::Destination);
@@ -132,22 +136,36 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
         }
         if may_retry && may_lose_writes(first.kind, allow_damaged) {
             ctx.print_error(&warning(&first.cause.to_string()))?;
-            loss = accepted;
-            failure = attempt(&standby, Some(loss), false, ctx)?;
+            is_lossless = false;
+            failure = promote_with_loss(&standby, consent, ctx)?;
         }
     }
     if let Some(failure) = failure {
         return Err(plain(failure.explain(&standby).prefixed("the standby was not promoted: ")));
     }
-    switchover::finish(&standby, loss == Loss::Refused, ctx)?;
+    switchover::finish(&standby, is_lossless, ctx)?;
     ctx.print_line(name.as_str())
+}
+
+/// The leader may have found an old disk image while the question was open.
+fn check_not_fallen_behind(shown: &Standby, client: &Client) -> Result<(), CliError> {
+    let is_behind = |it: &Standby| {
+        it.id == shown.id && it.state == StandbyState::Behind && !it.lacks_only_image
+    };
+    if !is_behind(shown) && fetch(client)?.iter().any(is_behind) {
+        return Err(plain(format!(
+            "the standby was not promoted: the copy on {} has fallen behind since its age was \
+             shown: run the command again",
+            shown.node_name
+        )));
+    }
+    Ok(())
 }
 
 fn loss_warning(cause: &str, holder: &str) -> String {
     format!(
         "WARNING! Newer writes will be lost unless a last round succeeds: {}.\nIf {holder} is only \
-         cut off, switch it off, because its services may still be running.\n\
-         The restore points are deleted.",
+         cut off, switch it off, because its services may still be running.",
         escape::single_line(cause)
     )
 }
@@ -208,7 +226,11 @@ pub(super) fn attempt(
         return Ok(Some(Failure { kind: FailureKind::Destination, cause }));
     }
     Ok(Some(match (refusal, last) {
-        (_, Some(it)) if !it.error.is_empty() && it.state == StandbyState::Promoting => {
+        (_, Some(it))
+            if !it.error.is_empty()
+                && it.state == StandbyState::Promoting
+                && it.error_kind() != FailureKind::History =>
+        {
             let cause = last_error(&it).suffixed(&format!(
                 ". The services wait, and the promotion continues by itself once {} can store the \
                  files: remove that cause, or mount another disk in that place",
@@ -231,7 +253,7 @@ pub(super) fn attempt(
 /// Promotes a standby whose holder is lost. Returns why that has failed.
 pub(in crate::commands) fn promote_after_loss(
     id: &str,
-    allow_damaged: bool,
+    consent: Consent,
     ctx: &mut Context,
 ) -> Result<Option<Problem>, CliError> {
     let mut failure = None;
@@ -239,14 +261,14 @@ pub(in crate::commands) fn promote_after_loss(
     for delay in [0, 3] {
         std::thread::sleep(std::time::Duration::from_secs(delay));
         let Some(standby) = fetch(&ctx.client)?.into_iter().find(|it| it.id == id) else { break };
-        let (standby, loss) = (after_reversal(standby, ctx)?, Loss::Accepted { allow_damaged });
+        let standby = after_reversal(standby, ctx)?;
         failure = match stalled_reversal(&standby) {
-            None => attempt(&standby, Some(loss), false, ctx)?.map(|it| it.cause),
-            stalled => stalled,
+            None => promote_with_loss(&standby, consent, ctx)?,
+            Some(stalled) => Some(Failure::other(stalled)),
         };
-        if failure.is_none() {
+        if failure.as_ref().is_none_or(|it| it.kind == FailureKind::History) {
             break;
         }
     }
-    Ok(failure)
+    Ok(failure.map(|it| it.cause))
 }

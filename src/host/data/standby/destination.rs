@@ -130,6 +130,25 @@ impl Standbys {
         }
         Ok(())
     }
+
+    /// The room that a promotion needs on the copy's own disk. It copies each bind source that
+    /// belongs on another mount of that disk.
+    pub(super) fn staging_bytes(
+        request: &NodeRequest,
+        replica: &Replica,
+    ) -> Result<u64, PassError> {
+        let own_mount = Disk::find(&replica.directory)?.mount;
+        let mut total = Room::default();
+        for name in request.data.iter().filter(|it| it.is_bind()) {
+            let path = locate(name)?.0;
+            let disk =
+                fs_timeout::access(name, move |_| Disk::find(path.parent().unwrap_or(&path)))?;
+            if disk.mount != own_mount && disk.mount.device == own_mount.device {
+                survey(replica, name, disk.block_bytes, &mut total)?;
+            }
+        }
+        Ok(total.bytes)
+    }
 }
 
 /// Adds the room that a member needs to `total`, and returns its kinds of metadata.

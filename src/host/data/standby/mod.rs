@@ -3,6 +3,7 @@
 //! This file serves the rounds. `publish` turns a copy into volumes, and `restore` uses its history.
 //! `destination` checks that a promotion would work, and `reverse` makes the old holder the standby
 //! after a switchover. `verification` compares a copy with its checksums when it is promoted.
+//! `history` keeps the restore points through a promotion that is no switchover.
 //!
 //! ```text
 //! volumes/_standby/KEY/     on the standby: the copy (`skep_transfer::replica`)
@@ -14,6 +15,7 @@
 
 mod destination;
 mod detached;
+mod history;
 pub(super) mod indexes;
 mod publish;
 mod restore;
@@ -139,6 +141,7 @@ impl Standbys {
             }
             SendHistory => self.send_history(request, channel),
             ReceiveHistory => self.receive_history(request, channel),
+            History(action) => self.serve_history(request, action, channel, tasks),
             ReuseFiles { written } => self.reuse_files(request, written, tasks),
         }
     }
@@ -159,7 +162,7 @@ impl Standbys {
             Ok((members, self.restores.load(Ordering::SeqCst)))
         };
         let identity = identify()?;
-        log_err!(warn, self.drop_kept_history(request), "cannot delete an old history");
+        log_err!(warn, self.drop_old_history(request), "cannot delete an old history");
         let empty = (round.reason == Reason::Restore).then(|| self.empty_dir()).transpose()?;
         let tree = self.live_tree(data, empty.as_deref())?;
         for (name, member) in data.iter().zip(&identity.0) {
@@ -338,14 +341,7 @@ impl Standbys {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let written = Wear::written_by_thread();
-        let (mut members, mut sizes) = (Members::new(), Vec::new());
-        for name in &request.data {
-            let Message::Member(member) = channel.receive()? else {
-                return Err(PassError::protocol("no description of a volume"));
-            };
-            members.insert(name.clone(), member);
-            sizes.extend(channel.data().first_chunk().map(|it| (name, u64::from_le_bytes(*it))));
-        }
+        let (members, sizes) = receive_members(request, channel)?;
         let mut replica = Replica::open(self.replica_dir(&request.name))?;
         if replica.state.promotion.is_some() && replica.state.id == request.id {
             return Err(PassError::Failed(
@@ -433,6 +429,25 @@ impl Standbys {
             self.volumes.get(name).map(|it| (it.labels, it.created.0)).unwrap_or_default();
         Member { labels, created_us, stamp }
     }
+}
+
+/// The disk space of each member that may not have had its first round.
+type NewSizes<'a> = Vec<(&'a DataName, u64)>;
+
+/// Receives the descriptions that precede a round.
+fn receive_members<'a>(
+    request: &'a NodeRequest,
+    channel: &mut Channel<'_>,
+) -> Result<(Members, NewSizes<'a>), PassError> {
+    let (mut members, mut sizes) = (Members::new(), Vec::new());
+    for name in &request.data {
+        let Message::Member(member) = channel.receive()? else {
+            return Err(PassError::protocol("no description of a volume"));
+        };
+        members.insert(name.clone(), member);
+        sizes.extend(channel.data().first_chunk().map(|it| (name, u64::from_le_bytes(*it))));
+    }
+    Ok((members, sizes))
 }
 
 /// Ends a round or a slice on the holder, once the standby has ended it.

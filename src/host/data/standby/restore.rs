@@ -32,6 +32,13 @@ use crate::fs::create_dir;
 
 const RESTORES_DIR: &str = "_restores";
 
+struct FoundHistory {
+    /// Of the standby copy, at which requests take turns.
+    directory: PathBuf,
+    /// That copy, or the history that its promotion has kept.
+    history: Replica,
+}
+
 impl Standbys {
     pub(super) fn receive_restore(
         &self,
@@ -74,7 +81,7 @@ impl Standbys {
         number: u64,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        let replica = Replica::open(self.replica_dir(&request.name))?;
+        let replica = Replica::open(self.replica_dir(&request.name))?.into_history()?;
         replica.rewind(replica.point(number)?, channel)?;
         channel.send(&Message::End)?;
         channel.expect(&Message::Done)
@@ -161,14 +168,15 @@ impl Standbys {
 
     /// The restore points that this node has of a volume or bind source, oldest first.
     pub fn restore_points(&self, name: &DataName) -> Vec<Point> {
-        let mut points = self.find_replica(name).map(|it| it.state.points).unwrap_or_default();
+        let mut points =
+            self.find_history(name).map(|it| it.history.state.points).unwrap_or_default();
         points.retain(|point| point.data.iter().any(|member| member == name));
         points
     }
 
     /// When the holder of `name` shut down, if this node's copy has all its writes up to then.
     pub fn holder_shutdown(&self, name: &DataName) -> Option<Wall> {
-        self.find_replica(name)?.holder_shutdown()
+        self.find_history(name)?.history.holder_shutdown()
     }
 
     /// Creates the volume `new` from a restore point of `name`. Needs no manager.
@@ -187,8 +195,7 @@ impl Standbys {
             Err(_) => Ok(()),
         };
         check_new()?;
-        let found = self.find_replica(name).map(|it| it.directory);
-        let directory = found.ok_or_else(|| {
+        let FoundHistory { directory, .. } = self.find_history(name).ok_or_else(|| {
             PassError::Failed(
                 Problem::new(format!("this node has no standby copy of {}", name.describe()))
                     .about(name),
@@ -196,6 +203,7 @@ impl Standbys {
         })?;
         let subject = turn_name(&directory);
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
+        let directory = Replica::open(directory)?.into_history()?.directory;
         let replica = match self.complete_replica(directory.clone()) {
             Err(error) if allows_damage => {
                 log::warn!("the user accepts that {error}");
@@ -237,13 +245,17 @@ impl Standbys {
     }
 
     /// The newest copy that has the name in its history.
-    fn find_replica(&self, name: &DataName) -> Option<Replica> {
+    fn find_history(&self, name: &DataName) -> Option<FoundHistory> {
         let has_name = |replica: &Replica| {
             replica.state.points.iter().flat_map(|point| &point.data).any(|member| member == name)
         };
-        self.replicas()
-            .filter(|it| it.state.promotion.is_none() && has_name(it))
-            .max_by_key(|it| it.state.id)
+        let histories = self.replicas().filter_map(|replica| {
+            let directory = replica.directory.clone();
+            Some(FoundHistory { directory, history: replica.into_history().ok()? })
+        });
+        histories
+            .filter(|it| it.history.is_complete() && has_name(&it.history))
+            .max_by_key(|it| it.history.state.id)
     }
 
     /// Refuses a deposed leader's round while the files are a mixture of two states.

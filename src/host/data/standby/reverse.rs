@@ -115,23 +115,42 @@ impl Standbys {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         self.received.lock().remove(&request.name);
-        let mut empty = State::default();
-        empty.id = request.id;
-        empty.name.clone_from(&request.name);
-        empty.node = self.volumes.node_id();
         let mut replica = Replica::open(self.replica_dir(&request.name))?;
-        let memory = replica.receive_history(empty, reserve(), channel)?;
+        let memory = replica.receive_history(self.empty_state(request), reserve(), channel)?;
         self.received.lock().insert(request.name.clone(), memory);
         Ok(())
     }
 
-    /// Deletes the history that the new holder has kept for the old one.
-    pub(super) fn drop_kept_history(&self, request: &NodeRequest) -> Result<(), PassError> {
+    /// The state of a copy that is about to receive a history.
+    pub(super) fn empty_state(&self, request: &NodeRequest) -> State {
+        let mut empty = State::default();
+        empty.id = request.id;
+        empty.name.clone_from(&request.name);
+        empty.node = self.volumes.node_id();
+        empty
+    }
+
+    /// Deletes the history that a switchover has left on the new holder, and one that a promotion
+    /// has kept in an earlier swarm. No leader asks for either.
+    pub(super) fn drop_old_history(&self, request: &NodeRequest) -> Result<(), PassError> {
         let directory = self.replica_dir(&request.name);
+        let is_old = |replica: &Replica| {
+            let is_of_earlier_swarm = replica.state.node != self.volumes.node_id()
+                && matches!(replica.kept_history(), Ok(Some(_)));
+            is_of_earlier_swarm || replica.has_history_for(request.id)
+        };
+        // The receiver of a round to this node's own kept history holds the turn.
+        if !is_old(&Replica::open(directory.clone())?) {
+            return Ok(());
+        }
         let subject = turn_name(&directory);
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
         let replica = Replica::open(directory)?;
-        if replica.has_history_for(request.id) { replica.clear() } else { Ok(()) }
+        if !is_old(&replica) {
+            return Ok(());
+        }
+        replica.delete_kept_history()?;
+        replica.clear()
     }
 
     /// Waits for the claims that follow the switchover. Fails if services may use the data here.

@@ -42,6 +42,7 @@ pub(crate) fn find(
             promotion: <_>::default(),
             excluded: excluded.to_vec(),
             wanted: wanted.to_vec(),
+            history: <_>::default(),
         };
         let (plan, host) = (Plan::of(catalog, &record), catalog.node_name(node));
         let namesake = catalog.standbys().iter().find(|it| it.node == node && it.name == *name);

@@ -38,6 +38,7 @@ mod replacement;
 mod revisions;
 mod standby;
 mod standby_destination;
+mod standby_history;
 mod standby_images;
 mod standby_lease;
 mod standby_planned;

@@ -31,6 +31,7 @@ use skep_model::service::{ContainerOptions, DataGuards, LocalNetwork};
 use skep_model::standby::{
     self, Copied, FailureKind, Freshness, Goal, Settings, Standby, StandbyCommand,
 };
+use skep_model::standby_history::{History, HistoryEvent, HistoryPolicy};
 use skep_model::task::{Task, TaskState, TaskStatus};
 use skep_model::volume::{ClaimCommand, NodeVolume};
 use skep_model::volume_copy::{ClaimedCopy, Stamp};
@@ -272,7 +273,7 @@ fn every_variant_has_golden_bytes() {
         ]
         .concat(),
     );
-    assert_exhaustive(&[standby_commands(), vec![PROMOTE_DAMAGED]].concat());
+    assert_exhaustive(&[standby_commands(), vec![PROMOTE_DAMAGED], history_commands()].concat());
     assert_exhaustive(&[&STANDBY_PHASES[..], &SWITCHOVER_PHASES].concat());
     assert_exhaustive(&GOALS);
     assert_exhaustive(&FRESHNESS);
@@ -564,6 +565,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
         is_unconfirmed: true,
         promotion: <_>::default(),
         excluded: Vec::new(),
+        history: <_>::default(),
     }
 }
 
@@ -581,6 +583,47 @@ fn standby_commands() -> Vec<StandbyCommand> {
     );
     commands.extend([Advance { step }, Abort { step, error, kind: FailureKind::Other }]);
     commands
+}
+
+fn history_commands() -> Vec<StandbyCommand> {
+    let policies = [HistoryPolicy::Discard, HistoryPolicy::Prefer, HistoryPolicy::Require];
+    let events =
+        [HistoryEvent::Delivered, HistoryEvent::Lost("reason".into()), HistoryEvent::Deleted];
+    let promotions =
+        policies.map(|history| StandbyCommand::Promote { id: 300, allows_damage: true, history });
+    [promotions, events.map(|event| StandbyCommand::History { step: 301, event })].concat()
+}
+
+#[test]
+fn kept_history_messages() {
+    let mut golden = Golden::new(14);
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 14, supported: 13 }));
+    for command in history_commands().into_iter().map(Command::Standby) {
+        let forwarded = ForwardedCommand { request: RequestId::new(11), command: command.clone() };
+        assert_eq!(wire::encode_command(&forwarded, 13), refused);
+        golden.add_command(command);
+    }
+    let history = History {
+        policy: HistoryPolicy::Require,
+        loss: "reason".into(),
+        ..History::kept_on(NodeId::new(2))
+    };
+    let error_kind = Some(FailureKind::History);
+    let record = Standby { history, error_kind, ..standby_record(standby::Phase::Copying) };
+    let encode = |it: &Standby, _| it.encode().map_err(CodecError::Wire);
+    golden.add("standby", &record, encode, |it| Standby::decode(it).map_err(CodecError::Wire));
+    let copy = standby::ReportedCopy {
+        id: 300,
+        name: "data".into(),
+        holder: NodeId::new(2),
+        data: <_>::default(),
+        promotion: Some(301),
+        has_kept_history: true,
+    };
+    let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
+    golden.add("local_state", &state, LocalState::encode, LocalState::decode);
+    expect_test::expect_file!["../../../../tests/data/wire/kept-history-level-14.txt"]
+        .assert_eq(&golden.text);
 }
 
 fn level_9_commands() -> Vec<Command> {
@@ -604,7 +647,14 @@ fn level_9_messages() {
     let Standby { id, name, copied: Copied { holder, data, .. }, step, .. } =
         standby_record(standby::Phase::Copying);
     let data = data.into_iter().map(|it| (it, Stamp { id: 300, generation: 2 })).collect();
-    let copy = standby::ReportedCopy { id, name, holder, data, promotion: Some(step) };
+    let copy = standby::ReportedCopy {
+        id,
+        name,
+        holder,
+        data,
+        promotion: Some(step),
+        has_kept_history: false,
+    };
     let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
     assert_eq!(state.encode(8), LocalState::default().encode(8));
     golden.add("local_state", &state, LocalState::encode, LocalState::decode);

@@ -10,6 +10,7 @@ use skep_model::standby::{
     FailureKind, Freshness, Goal, Observed, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
     STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
 };
+use skep_model::standby_history::{self, History, HistoryEvent, HistoryPolicy};
 use skep_model::volume_move::EPOCH_SHIFT;
 
 use crate::command::CommandError;
@@ -28,11 +29,16 @@ pub(crate) fn execute(
     tx: &mut Transaction<'_>,
     command: StandbyCommand,
 ) -> Result<(), CommandError> {
-    use StandbyCommand::{Abort, Add, Advance, Begin, PromoteDamaged, Remove, Update};
+    use StandbyCommand::{Abort, Add, Advance, Begin, Promote, PromoteDamaged, Remove, Update};
     let found = tx.data.standbys().iter().find(|it| match &command {
         Add { .. } => false,
-        Remove { id, .. } | Begin { id, .. } | PromoteDamaged { id } => it.id == *id,
-        Update { step, .. } | Advance { step } | Abort { step, .. } => it.step == *step,
+        Remove { id, .. } | Begin { id, .. } | PromoteDamaged { id } | Promote { id, .. } => {
+            it.id == *id
+        }
+        Update { step, .. }
+        | Advance { step }
+        | Abort { step, .. }
+        | StandbyCommand::History { step, .. } => it.step == *step,
     });
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
     let result = match command {
@@ -45,9 +51,12 @@ pub(crate) fn execute(
         }
         Remove { observed, .. } => remove(tx, record?, observed),
         Begin { goal, .. } => {
-            begin(tx, Standby { promotion: PromotionKind::Plain, ..record? }, goal)
+            let record = Standby { promotion: PromotionKind::Plain, ..record? };
+            begin(tx, record, goal, HistoryPolicy::Prefer)
         }
-        PromoteDamaged { .. } => promote_damaged(tx, record?),
+        PromoteDamaged { .. } => promote_damaged(tx, record?, HistoryPolicy::Prefer),
+        Promote { allows_damage, history, .. } => promote(tx, record?, allows_damage, history),
+        StandbyCommand::History { event, .. } => record_history_event(tx, record?, event),
         Update { copied, .. } => put(tx, Standby { copied, ..record? }),
         Advance { .. } => advance(tx, record?),
         Abort { error, kind, .. } => abort(tx, record?, kind, error),
@@ -70,14 +79,13 @@ fn add(
     if settings.start_alone_after.is_some() && !tx.data.has_level(START_ALONE_LEVEL, &[]) {
         return Err(explain_level("--start-alone-after", START_ALONE_LEVEL));
     }
-    let (lost, mut existing): (Vec<_>, Vec<_>) = tx
+    let (mut lost, mut existing): (Vec<_>, Vec<_>) = tx
         .data
         .standbys()
         .iter()
         .filter(|it| it.covers(name))
         .cloned()
         .partition(|it| tx.store.node(it.node).is_none());
-    lost.iter().filter(|it| it.phase == Phase::Copying).for_each(|it| tx.set_standby(it.id, None));
     // After a promotion, the node that a script or a Compose file names is the holder.
     existing.retain(|standby| {
         node.is_none_or(|node| node == standby.node || node == standby.copied.holder)
@@ -96,14 +104,50 @@ fn add(
                 .retain(|it| !wanted.contains(it) && !tx.data.record(it).claims.is_empty());
             record.wanted.extend_from_slice(&wanted);
         }
+        drop_lost(tx, lost)?;
         return change_settings(tx, existing, settings);
     }
     if tx.data.standbys().len() >= STANDBYS_MAX {
         return Err(format!("the swarm has {STANDBYS_MAX} standbys: remove one").into());
     }
-    let record =
+    let mut record =
         candidates::find(&tx.data, name, node, &excluded.unwrap_or_default(), &wanted)?.remove(0);
+    if let Some(predecessor) = inherit_history(tx, &mut record) {
+        lost.iter_mut().filter(|it| it.id == predecessor.id).for_each(|it| it.history.kept = None);
+        put(tx, predecessor)?;
+    }
+    drop_lost(tx, lost)?;
     enter(tx, Standby { id: next_step(tx), settings, ..record }, Phase::Copying)
+}
+
+/// Gives a new standby the restore points that a promoted node keeps for another one. That other
+/// standby is on the old holder, which may never return. Returns its record without the points.
+fn inherit_history(tx: &Transaction<'_>, record: &mut Standby) -> Option<Standby> {
+    let all = tx.data.standbys();
+    // A node stores a history under the name of its standby, so the new standby takes that name.
+    let is_free = |name: &DataName| all.iter().all(|it| it.node != record.node || it.name != *name);
+    let can_pass_on = |it: &&Standby| {
+        it.phase == Phase::Copying
+            && it.history.keeper().is_some_and(|keeper| keeper != record.node)
+            && it.covers(&record.name)
+            && is_free(&it.name)
+    };
+    let mut predecessor = all.iter().find(can_pass_on)?.clone();
+    record.name.clone_from(&predecessor.name);
+    record.history.kept = predecessor.history.kept.take();
+    Some(predecessor)
+}
+
+/// Forgets the standbys whose nodes were removed. A promoted node first deletes what it keeps for one.
+fn drop_lost(tx: &mut Transaction<'_>, lost: Vec<Standby>) -> Result<(), Problem> {
+    for record in lost.into_iter().filter(|it| it.phase == Phase::Copying) {
+        if record.history.kept.is_some() {
+            put(tx, Standby { phase: Phase::Removing, ..record })?;
+        } else {
+            tx.set_standby(record.id, None);
+        }
+    }
+    Ok(())
 }
 
 /// Also confirms the standbys. Fails if the data is now on each standby's own node.
@@ -121,6 +165,7 @@ fn change_settings(
     records.into_iter().try_for_each(|mut it| {
         if it.phase == Phase::Copying {
             it.error = Problem::default();
+            it.history.loss = Problem::default();
         }
         put(tx, Standby { settings, is_unconfirmed: false, ..it })
     })
@@ -158,18 +203,44 @@ fn remove(
     }
 }
 
-fn promote_damaged(tx: &mut Transaction<'_>, record: Standby) -> Result<(), Problem> {
+fn promote(
+    tx: &mut Transaction<'_>,
+    mut record: Standby,
+    allows_damage: bool,
+    policy: HistoryPolicy,
+) -> Result<(), Problem> {
+    // A promotion during a restore has no `Stopping` that could abort, so it waits for this answer.
+    if record.phase == Phase::Publishing && record.error_kind == Some(FailureKind::History) {
+        record.history.policy = policy;
+        return put(tx, Standby { error: Problem::default(), error_kind: None, ..record });
+    }
+    if allows_damage {
+        return promote_damaged(tx, record, policy);
+    }
+    begin(tx, Standby { promotion: PromotionKind::Plain, ..record }, Goal::Promotion, policy)
+}
+
+fn promote_damaged(
+    tx: &mut Transaction<'_>,
+    record: Standby,
+    policy: HistoryPolicy,
+) -> Result<(), Problem> {
     if !tx.data.has_level(PROMOTION_KIND_LEVEL, &[record.node]) {
         return Err(explain_level("--allow-damaged", PROMOTION_KIND_LEVEL));
     }
     let record = Standby { promotion: PromotionKind::Damaged, error: Problem::default(), ..record };
     match record.phase {
         Phase::Stopping(Goal::Promotion) | Phase::Publishing => put(tx, record),
-        _ => begin(tx, record, Goal::Promotion),
+        _ => begin(tx, record, Goal::Promotion, policy),
     }
 }
 
-fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<(), Problem> {
+fn begin(
+    tx: &mut Transaction<'_>,
+    mut record: Standby,
+    goal: Goal,
+    policy: HistoryPolicy,
+) -> Result<(), Problem> {
     // Even a connected holder may be unable to finish a restore. Its files may be a mixture, so it
     // gets no last round.
     let is_stranded = record.phase == Phase::Restoring && goal == Goal::Promotion;
@@ -182,12 +253,16 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
         return Err(Problem::new(format!("the standby is {}", record.state()))
             .run("see", "skep volume standby ls"));
     }
-    if record.copied.freshness == Freshness::Incomplete {
+    let restores_kept_point = matches!(goal, Goal::Restore(_)) && record.history.keeper().is_some();
+    if record.copied.freshness == Freshness::Incomplete && !restores_kept_point {
         return Err(
             Problem::new("the first copy is not complete").run("see", "skep volume standby ls")
         );
     }
     prepare(tx, &mut record, goal)?;
+    let can_keep_history = matches!(goal, Goal::Promotion | Goal::Failover)
+        && tx.data.has_level(standby_history::LEVEL, &[record.node]);
+    record.history.policy = if can_keep_history { policy } else { HistoryPolicy::Discard };
     if goal == Goal::Switchover
         && tx.data.has_level(PROMOTION_KIND_LEVEL, &[record.node, record.copied.holder])
     {
@@ -203,7 +278,7 @@ fn begin(tx: &mut Transaction<'_>, mut record: Standby, goal: Goal) -> Result<()
 /// Checks that tasks may stop for this goal, and gives the record the current holder and data.
 fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(), Problem> {
     let plan = Plan::of(&tx.data, record);
-    check_ready(tx, record.node)?;
+    check_ready(tx, record.history_node())?;
     let problem = match goal {
         Goal::Promotion => plan.promotion_problem.clone().or(plan.split_problem()),
         Goal::Failover if record.settings.failover_after.is_none() => {
@@ -281,6 +356,9 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), Problem>
         }
         Phase::Publishing => {
             tx.set_standby(record.id, None);
+            if record.history.policy != HistoryPolicy::Discard {
+                record.history = History::kept_on(record.node);
+            }
             (record.id, record.copied.holder, record.node) = (next_step(tx), record.node, holder);
             (record.copied.freshness, record.error) = (Freshness::Incomplete, Problem::default());
             let is_planned = record.promotion == PromotionKind::Planned;
@@ -296,6 +374,34 @@ fn advance(tx: &mut Transaction<'_>, mut record: Standby) -> Result<(), Problem>
             abort(tx, record, FailureKind::Other, Problem::default())
         }
     }
+}
+
+fn record_history_event(
+    tx: &mut Transaction<'_>,
+    mut record: Standby,
+    event: HistoryEvent,
+) -> Result<(), Problem> {
+    let history = &mut record.history;
+    match event {
+        HistoryEvent::Deleted => history.kept = None,
+        HistoryEvent::Delivered => history.kept.iter_mut().for_each(|it| it.is_obsolete = true),
+        HistoryEvent::Lost(reason) if record.phase.blocks_tasks() => {
+            history.policy = HistoryPolicy::Discard;
+            history.loss = tx.data.stored_error(reason);
+            // Keeping the history is the last operation of that phase.
+            if matches!(record.phase, Phase::Stopping(_)) {
+                return advance(tx, record);
+            }
+        }
+        HistoryEvent::Lost(reason) => {
+            // A new standby may have inherited the history since the delivery began.
+            if let Some(kept) = &mut history.kept {
+                kept.is_obsolete = true;
+                history.loss = tx.data.stored_error(reason);
+            }
+        }
+    }
+    put(tx, record)
 }
 
 /// Gives the standby the claims and a new generation, and releases the holder's copies.
@@ -368,6 +474,11 @@ fn abort(
         return roll_back(tx, Standby { error, ..record });
     }
     match record.phase {
+        // The promotion may have given up the history, but has not deleted it.
+        Phase::Stopping(Goal::Promotion | Goal::Failover) => {
+            record.history.loss = Problem::default();
+            enter(tx, Standby { error, ..record }, Phase::Copying)
+        }
         // The claims have switched, so the phase continues. The error lets the user end it.
         Phase::Publishing if tx.store.node(record.node).is_some() => {
             put(tx, Standby { error, ..record })
@@ -400,6 +511,7 @@ fn next_step(tx: &Transaction<'_>) -> u64 {
 fn enter(tx: &mut Transaction<'_>, mut record: Standby, phase: Phase) -> Result<(), Problem> {
     if phase == Phase::Copying {
         record.promotion = PromotionKind::Plain;
+        record.history.policy = HistoryPolicy::Discard;
     }
     put(tx, Standby { step: next_step(tx), phase, ..record })
 }

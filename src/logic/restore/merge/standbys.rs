@@ -11,6 +11,7 @@ use skep_model::problem::Problem;
 use skep_model::standby::{
     Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
+use skep_model::standby_history::{self, History};
 use skep_model::status::Hold;
 use skep_model::task::Task;
 use skep_model::volume::{self, NODE_VOLUMES_MAX, NodeVolume};
@@ -78,6 +79,7 @@ impl Merge {
                 && (it.id < id && !it.is_unconfirmed)
         });
         let earlier = named.next();
+        let has_kept_history = copy.has_kept_history && self.level >= standby_history::LEVEL;
         (!is_known && !is_superseded && stored.len() < STANDBYS_MAX).then(|| Standby {
             wanted: Vec::new(),
             id,
@@ -91,6 +93,7 @@ impl Merge {
             error_kind: None,
             is_unconfirmed: !is_confirmed,
             promotion: <_>::default(),
+            history: if has_kept_history { History::kept_on(node) } else { History::default() },
             excluded: earlier
                 .iter()
                 .flat_map(|it| &it.excluded)

@@ -520,7 +520,8 @@ fn a_task_on_an_outranked_copy_does_not_end_the_hold() {
 fn report_copy(store: &mut Store, node: u128, id: u64, holder: u128, promotion: Option<u64>) {
     let (name, holder) = (DataName::new("/srv"), NodeId::new(holder));
     let data = [(name.clone(), Stamp::default()), ("data".into(), Stamp { id: 5, generation: 2 })];
-    let copy = ReportedCopy { id, data: data.into(), name, holder, promotion };
+    let copy =
+        ReportedCopy { id, data: data.into(), name, holder, promotion, has_kept_history: false };
     let node = ReturningNode {
         id: NodeId::new(node),
         address: String::new(),

@@ -34,7 +34,7 @@ impl Tracker {
                 self.abort(FailureKind::Other, error, cx);
                 Vec::new()
             }
-            Phase::Copying => self.copy_job(cx),
+            Phase::Copying => self.history_job(cx).unwrap_or_else(|| self.copy_job(cx)),
             Phase::Verifying => self.verify_job(cx),
             Phase::Stopping(goal) => self.stop_job(goal, cx),
             Phase::Reversing => self.reverse_job(cx),
@@ -49,9 +49,9 @@ impl Tracker {
                 let holder = self.record.copied.holder;
                 self.job_on_one_node(holder, Action::OnHolder(NodeAction::ApplyRestore), cx)
             }
-            Phase::Removing => {
+            Phase::Removing => self.history_removal_job(cx).unwrap_or_else(|| {
                 self.job_on_one_node(standby, Action::OnStandby(NodeAction::Discard), cx)
-            }
+            }),
         }
     }
 
@@ -75,7 +75,9 @@ impl Tracker {
             return Vec::new();
         }
         let Some(published_at) = self.published_at else {
-            return self.accept_damage().into_iter().chain([action]).collect();
+            // A promotion during a restore has skipped `Stopping`. Any other has the history by now.
+            let preparations = self.accept_damage().into_iter().chain(self.keep_history());
+            return preparations.chain([action]).collect();
         };
         // Until the node reports its new volumes, tasks would tell the user that their data is missing.
         if self.plan.is_reported || cx.is_due(published_at + REPORT_TIMEOUT) {
@@ -146,7 +148,7 @@ impl Tracker {
         let holder = self.record.copied.holder;
         let round_obstacle = absence(holder, cx).or_else(|| self.plan.source_problem(goal));
         let required_round_obstacle = round_obstacle.clone().filter(|_| !self.accepts_loss());
-        if let Some(error) = absence(self.record.node, cx).or(required_round_obstacle) {
+        if let Some(error) = absence(self.record.history_node(), cx).or(required_round_obstacle) {
             self.stall(error, cx);
             return Vec::new();
         }
@@ -156,7 +158,10 @@ impl Tracker {
         self.waiting = None;
 
         let mut job = Vec::new();
-        if round_obstacle.is_none() {
+        // Only a restore can begin while the history is still on the promoted node.
+        if self.record.history.keeper().is_some() {
+            job.push(Action::KeptRound(self.kept_round(Reason::Restore, cx)));
+        } else if round_obstacle.is_none() {
             let reason = match goal {
                 Goal::Restore(_) => Reason::Restore,
                 // With this reason, the round is stored even if no file has changed. The old holder
@@ -173,6 +178,7 @@ impl Tracker {
             job.push(Action::OnStandby(NodeAction::CheckCopy));
             // After the last round, the check sees what the services wrote as they stopped.
             job.extend(self.destination_check(cx));
+            job.extend(self.keep_history());
         }
         job
     }

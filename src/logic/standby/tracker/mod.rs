@@ -3,8 +3,10 @@
 //! Each phase has a *job*: a list of operations that the holder and the standby's node run one after
 //! the other. [`jobs`] and [`planned`] choose the next job, [`results`] handles the result of each
 //! operation, [`abort`] decides when a phase gives up, and [`status`] describes all that to the user.
+//! [`history`] has the jobs for the restore points that a promotion keeps.
 
 mod abort;
+mod history;
 mod jobs;
 mod planned;
 mod results;
@@ -17,6 +19,7 @@ use skep_model::problem::Problem;
 use skep_model::revision::FAILOVER_DELAY_MIN;
 use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby, StandbyCommand};
 
+use self::history::KeptProgress;
 use super::Context;
 use super::destination::{self, Destination};
 use super::health::Health;
@@ -57,6 +60,7 @@ pub(super) struct Tracker {
     published_at: Option<Time>,
     /// Why a node has refused to copy the history.
     history_error: Option<Problem>,
+    kept: KeptProgress,
     health: Health,
     destination: Destination,
     images: Images,
@@ -84,6 +88,7 @@ impl Tracker {
             stalled_since: None,
             published_at: None,
             history_error: None,
+            kept: KeptProgress::default(),
             health: Health::default(),
             destination: Destination::default(),
             images,
@@ -121,6 +126,9 @@ impl Tracker {
         if is_new_step || record.phase != self.record.phase || must_stop_copying {
             self.cancel(out);
             self.has_earlier_round = keeps_round;
+        }
+        if is_new_step || record.history != self.record.history {
+            self.kept = KeptProgress::default();
         }
         if is_new_holder {
             self.health = Health::default();
@@ -178,13 +186,14 @@ impl Tracker {
     fn operation(&self, action: Action) -> Operation {
         let record = &self.record;
         let copied = if record.phase.is_copying() { &self.plan.wanted } else { &record.copied };
+        let (holder, standby) = self.nodes_of(&action, copied.holder);
         Operation {
             id: record.id,
             step: record.step,
             name: record.name.clone(),
             data: copied.data.clone(),
-            holder: copied.holder,
-            standby: record.node,
+            holder,
+            standby,
             last_change: self.rounds.last_change,
             action,
         }

@@ -27,12 +27,16 @@ impl Tracker {
         self.is_running = false;
         let operation = self.job.remove(0);
         let result = result.clone().map_err(|failure| self.describe_failure(failure, cx));
+        let is_about_history =
+            matches!(operation.action, Action::OnStandby(NodeAction::History(_)));
         let outcome = self.record_result(operation, result, cx);
         match (self.record.phase, outcome) {
             // The job continues after a failure, and the next round is the retry.
             (Phase::Copying, _) => {}
             (_, Err(error)) => self.handle_failure(error, cx),
             (_, Ok(())) if !self.job.is_empty() => {}
+            // The report about a history comes first. The next step follows from the store.
+            (_, Ok(())) if is_about_history && self.is_proposing => {}
             (Phase::Publishing, Ok(())) => self.published_at = Some(cx.now.mono),
             (_, Ok(())) => self.propose(StandbyCommand::Advance { step: self.record.step }, cx),
         }
@@ -71,6 +75,10 @@ impl Tracker {
         match operation.action {
             Action::Round(_) => return self.record_round(now, operation, result),
             Action::CopyHistory => return self.record_history(outcome),
+            Action::CopyKeptHistory => self.record_delivery(outcome.clone(), cx),
+            Action::OnStandby(NodeAction::History(action)) => {
+                return self.record_history_action(action, outcome, cx);
+            }
             Action::OnStandby(NodeAction::CheckDestination) if has_answer => {
                 self.destination.set_result(now, reported.err());
                 return outcome.map_err(blame_destination);

@@ -46,7 +46,8 @@ impl Tracker {
     /// Why rounds fail or cannot start.
     fn round_problems(&self) -> Vec<Problem> {
         let Some(waiting) = self.waiting.clone() else {
-            return Vec::from_iter(self.rounds.error().or_else(|| self.health.disk_error()));
+            let error = self.kept.error.clone().or_else(|| self.rounds.error());
+            return Vec::from_iter(error.or_else(|| self.health.disk_error()));
         };
         let mut problems = vec![waiting];
         // The error names the data that is in conflict, which matters most when the holder is lost.

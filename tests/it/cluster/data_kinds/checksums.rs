@@ -104,14 +104,12 @@ fn a_slow_copy_starts_first_and_its_damage_raises_an_alarm_that_outlasts_the_dae
     site.shut_down(PI2);
     damage(&site.copies(PI1, "photo")[0]);
     let [first, second] = ["first", "second"].map(|name| hold_back(&site.copies(PI1, name)[0]));
-    std::thread::scope(|scope| {
-        let promotion = scope.spawn(|| site.run("volume promote -f app_data"));
-        wait_until_opened(&site, &first);
-        // The services wait for the verification for 10 s.
-        std::thread::sleep(Duration::from_millis(10_100));
-        drop(first);
-        promotion.join().unwrap();
-    });
+    // Keeping the restore points would wait for the held files too.
+    site.begin_promotion("discard");
+    wait_until_opened(&site, &first);
+    // The services wait for the verification for 10 s.
+    std::thread::sleep(Duration::from_millis(10_100));
+    drop(first);
     site.wait_on("db", PI1);
     wait_until_opened(&site, &second);
     site.run("compose exec -T db sh -c 'echo a new write >/data/rows'");

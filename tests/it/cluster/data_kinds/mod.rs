@@ -15,6 +15,7 @@ mod empty_starts;
 mod file_modes;
 mod fixture;
 mod interruptions;
+mod kept_history;
 mod local_commands;
 mod old_card;
 mod placement;

@@ -40,6 +40,10 @@ pub(crate) struct Replica {
     pub(super) unpublished: Files,
     /// The history that the old holder has received, and has yet to commit.
     pub(super) received: Vec<Point>,
+    /// The history that a promotion keeps.
+    pub(super) kept: Vec<Point>,
+    /// The points are a kept history that another node has delivered.
+    pub(super) awaits_first_round: bool,
     /// A comparison of all files was required after the last promotion.
     pub(super) is_verified: bool,
 }
@@ -64,7 +68,7 @@ pub(super) fn require(condition: bool, node: NodeId, reason: &str) -> Result<(),
 
 impl World {
     pub(super) fn capture_round(&mut self, operation: &Operation) -> Result<Point, Failure> {
-        let Operation { id, holder, standby, .. } = *operation;
+        let Operation { id, standby, .. } = *operation;
         let serial = self.next_serial();
         let replica = self.take_replica(operation)?;
         if replica.promotion.is_some() {
@@ -73,6 +77,17 @@ impl World {
         }
         replica.round = Some(serial);
         replica.received.clear();
+        replica.kept.clear();
+        self.capture_point(operation, serial)
+    }
+
+    /// Reads the holder's files.
+    pub(super) fn capture_point(
+        &mut self,
+        operation: &Operation,
+        serial: u64,
+    ) -> Result<Point, Failure> {
+        let holder = operation.holder;
         // Some failed disks can still be read.
         if self.options.seed.is_multiple_of(2) {
             self.check_writable(holder)?;
@@ -99,6 +114,7 @@ impl World {
         replica.points.pop_if(|newest| newest.files == point.files);
         replica.points.push(point);
         replica.id = operation.id;
+        replica.awaits_first_round = false;
         self.count(if reason == Reason::Update {
             "restore points before updates"
         } else {
@@ -114,7 +130,9 @@ impl World {
     ) -> Result<(), Failure> {
         let Operation { step, holder, standby, ref name, .. } = *operation;
         self.check_replaceable(holder, operation)?;
-        let points = &self.take_replica(operation)?.points;
+        let replica = self.take_replica(operation)?;
+        let has_kept = replica.promotion.is_some() && !replica.kept.is_empty();
+        let points = if has_kept { &replica.kept } else { &replica.points };
         let both = points.get(number as usize).zip(points.last());
         let (point, newest) = both.ok_or_else(|| refusal(standby, "no such restore point"))?;
         let restore =
@@ -152,6 +170,7 @@ impl World {
             // Simulated copies lose no files.
             NodeAction::AcceptDamage => self.check_writable(node),
             NodeAction::ReuseFiles { .. } => self.reuse_files(operation),
+            NodeAction::History(action) => self.serve_history(operation, action),
             NodeAction::ApplyRestore => self.apply_restore(operation),
             NodeAction::Discard => {
                 self.check_writable(node)?;

@@ -10,6 +10,7 @@ pub(crate) mod age;
 pub(crate) mod alone;
 pub(super) mod hosts;
 mod invariants;
+mod kept_history;
 mod leases;
 pub(super) mod operations;
 mod planned;

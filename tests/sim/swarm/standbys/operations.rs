@@ -114,9 +114,14 @@ impl World {
                 self.count("interrupted rounds");
                 Err(Failure::Interrupted)
             }
-            (Action::Round(_) | Action::StageRestore(_) | Action::CopyHistory, _) if is_broken => {
-                Err(Failure::Interrupted)
-            }
+            (
+                Action::Round(_)
+                | Action::StageRestore(_)
+                | Action::CopyHistory
+                | Action::CopyKeptHistory
+                | Action::KeptRound(_),
+                _,
+            ) if is_broken => Err(Failure::Interrupted),
             (Action::Round(_), None) => {
                 self.capture_round(operation).map(|it| call.captured = Some(it))
             }
@@ -125,6 +130,8 @@ impl World {
             }
             (Action::StageRestore(point), _) => self.stage_restore(operation, *point),
             (Action::CopyHistory, _) => self.copy_history(operation),
+            (Action::CopyKeptHistory, _) => self.copy_kept_history(operation),
+            (Action::KeptRound(_), _) => self.add_kept_point(operation),
             (Action::OnHolder(action), _) => {
                 self.serve_standby(operation.holder, operation, *action)
             }
@@ -142,9 +149,12 @@ impl World {
 
     fn reach_daemons(&self, leader: usize, operation: &Operation) -> Result<Vec<u64>, Failure> {
         let nodes: &[NodeId] = match operation.action {
-            Action::Round(_) | Action::Slice(_) | Action::StageRestore(_) | Action::CopyHistory => {
-                &[operation.holder, operation.standby]
-            }
+            Action::Round(_)
+            | Action::Slice(_)
+            | Action::StageRestore(_)
+            | Action::CopyHistory
+            | Action::CopyKeptHistory
+            | Action::KeptRound(_) => &[operation.holder, operation.standby],
             Action::OnHolder(_) => &[operation.holder],
             Action::OnStandby(_) | Action::Prefetch(_) => &[operation.standby],
         };

@@ -232,7 +232,7 @@ fn choices(args: &Update, project: &str, services: &[Service], ctx: &Context) ->
     );
     let points =
         Vec::from_iter(services.iter().flat_map(|it| it.spec.update_labels().restore_points));
-    // A promotion deletes the restore points, and gives the standby another ID.
+    // A promotion gives the standby another ID, so the recorded points no longer name it.
     let standbys = standbys::fetch(&ctx.client);
     let is_kept = |id: &String| standbys.iter().all(|all| all.iter().any(|it| it.id == *id));
     if let Some(time) =
