@@ -57,6 +57,7 @@ mod node;
 mod proxy;
 mod published_ports;
 mod readback;
+mod registry_login;
 mod released_data;
 mod runtime;
 mod service;

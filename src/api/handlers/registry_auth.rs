@@ -3,6 +3,8 @@
 //! The daemon verifies a login, so its `--insecure-registry` and `--registry-ca` apply. The
 //! services of one repository share a stored credential; other repositories of that registry can
 //! have their own.
+//!
+//! A deploy that sends a login unasked has it stored only if the pull needs it ([`is_needed`]).
 
 use skep_base::base64;
 use skep_daemon::engine::Engine;
@@ -22,19 +24,67 @@ use skep_model::security::registry_auth;
 use skep_model::security::registry_auth::{KIND, RegistryAuth};
 
 use super::image::reference;
+use super::present_image::has_fallback;
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
 use crate::respond::Reply;
 
 /// The credentials in `X-Registry-Auth`. Docker's clients send an empty object if they have none.
 pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAuth>, ApiError> {
+    Ok(from_json(decode_header(request)?))
+}
+
+fn decode_header(request: &ApiRequest<'_>) -> Result<AuthConfig, ApiError> {
     let header = request.header("X-Registry-Auth");
     if header.is_empty() {
-        return Ok(None);
+        return Ok(AuthConfig::default());
     }
     let bad = || ApiError::invalid("invalid X-Registry-Auth header: not base64 of JSON");
     let bytes = base64::decode(header).ok_or_else(bad)?;
-    Ok(from_json(serde_json::from_slice(&bytes).map_err(|_json| bad())?))
+    serde_json::from_slice(&bytes).map_err(|_json| bad())
+}
+
+/// The request's credentials, if the cluster is to store them for `image`. Otherwise only this node
+/// keeps them, in memory, so that its own pulls get the rate limit of the user's account.
+fn to_store(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+    view: &View,
+    image: &str,
+) -> Result<Option<RegistryAuth>, ApiError> {
+    let auth = decode_header(request)?;
+    let is_optional = auth.store_if_needed;
+    let Some(credentials) = from_json(auth) else { return Ok(None) };
+    let image = reference(image)?;
+    // Other services may rely on stored credentials, so a deploy always renews those.
+    if !is_optional
+        || find(view, &image.name()).is_some()
+        || is_needed(engine, &image, &credentials)
+    {
+        return Ok(Some(credentials));
+    }
+    engine.images().cache_credentials(&image, credentials);
+    Ok(None)
+}
+
+/// Whether the registry refuses `image` to an anonymous client, but not to this login. That includes
+/// an exhausted rate limit.
+///
+/// If the registry gives no answer, the login is needed unless a node has the image.
+fn is_needed(engine: &dyn Engine, image: &Reference, credentials: &RegistryAuth) -> bool {
+    if image.is_hello() {
+        return false;
+    }
+    let check = |login| engine.images().check_access(image, login).map_err(|error| error.kind);
+    let is_refusal = |kind| matches!(kind, ErrorKind::Denied | ErrorKind::NotFound);
+    match check(None) {
+        Ok(()) => false,
+        // A built or loaded image is in no registry, so the login does not help.
+        Err(kind) if is_refusal(kind) || kind == ErrorKind::RateLimited => {
+            !check(Some(credentials)).is_err_and(is_refusal)
+        }
+        Err(_) => !has_fallback(engine, image),
+    }
 }
 
 fn from_json(auth: AuthConfig) -> Option<RegistryAuth> {
@@ -81,7 +131,7 @@ pub(super) fn write_service(
     write: Command,
     warnings: &mut Vec<Problem>,
 ) -> Result<command::Reply, ApiError> {
-    let Some(credentials) = from_header(request)? else {
+    let Some(credentials) = to_store(engine, request, view, image)? else {
         return Ok(engine.command(write)?);
     };
     let image = reference(image)?;
@@ -107,9 +157,9 @@ pub(super) fn update(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
         image => vec![reference(image)?],
     };
     let mut response = RegistryAuthResponse::default();
-    if let Some(credentials) = from_header(request)? {
-        for image in images {
-            response.warnings.extend(store(engine, &view, &image, credentials.clone())?);
+    for image in images {
+        if let Some(credentials) = to_store(engine, request, &view, &image.canonical())? {
+            response.warnings.extend(store(engine, &view, &image, credentials)?);
             response.repositories.push(image.name());
         }
     }

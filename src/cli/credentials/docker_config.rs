@@ -82,6 +82,7 @@ impl DockerConfig {
             serveraddress: key(registry).to_owned(),
             identitytoken: field("identitytoken"),
             registrytoken: field("registrytoken"),
+            store_if_needed: false,
         };
         if !field("auth").is_empty() {
             let text = base64::decode(&field("auth")).and_then(|it| String::from_utf8(it).ok());

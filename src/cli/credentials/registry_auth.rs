@@ -12,11 +12,21 @@ use crate::error::CliError;
 use crate::message::with_own_names;
 
 /// The `X-Registry-Auth` value for the registry of `image`, or `None` if the user has no login
-/// there. Send it with [`crate::client::Client::with_registry_auth`].
+/// there. Send it with [`crate::client::Client::with_registry_auth`]. The cluster stores this login
+/// only if the image needs it.
 pub(crate) fn header(image: &str) -> Result<Option<String>, CliError> {
+    login(image)?.map(|login| encode(&AuthConfig { store_if_needed: true, ..login })).transpose()
+}
+
+/// As [`header`], for a login that the user has asked the cluster to store.
+pub(crate) fn header_to_store(image: &str) -> Result<Option<String>, CliError> {
+    login(image)?.as_ref().map(encode).transpose()
+}
+
+fn login(image: &str) -> Result<Option<AuthConfig>, CliError> {
     // The daemon reports an invalid reference.
     let Ok(reference) = Reference::parse(image) else { return Ok(None) };
-    DockerConfig::load()?.login(reference.domain())?.as_ref().map(encode).transpose()
+    DockerConfig::load()?.login(reference.domain())
 }
 
 /// As [`header`], but an unreadable login is only a warning, because the image may be public.
@@ -29,7 +39,7 @@ pub(crate) fn header_or_warn(ctx: &mut Context, image: &str) -> Result<Option<St
 
 /// The header for a command with `--with-registry-auth`. Warns if the user has no login.
 pub(crate) fn requested_header(ctx: &mut Context, image: &str) -> Result<Option<String>, CliError> {
-    let header = header(image)?;
+    let header = header_to_store(image)?;
     if header.is_none()
         && let Some(advice) = missing_login(image)
     {

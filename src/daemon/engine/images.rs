@@ -181,6 +181,11 @@ impl<'a> Images<'a> {
         Ok(self.store.distribution(image, login, must_wait)?)
     }
 
+    /// Asks the registry once whether it serves `image` to this login.
+    pub fn check_access(self, image: &Reference, login: Option<&Credentials>) -> Result<()> {
+        Ok(self.store.digest_for_task(image, login).map(drop)?)
+    }
+
     pub fn local_distribution(self, image: &Reference) -> Option<Distribution> {
         self.store.local_distribution(image)
     }

@@ -163,6 +163,9 @@ engine! {
             serveraddress: String = "serveraddress",
             identitytoken: String = "identitytoken",
             registrytoken: String = "registrytoken",
+            /// skep's extension: the user has not asked to store this login, so the cluster stores it
+            /// only if the registry refuses an anonymous pull.
+            store_if_needed: bool,
         }
     }
 }

@@ -174,7 +174,10 @@ impl Planner<'_> {
             keep_counters(&mut desired.spec, &current.spec);
         }
         let registry_auth = match self.with_registry_auth && !desired.is_skipped {
-            true => registry_auth::header(image_of(&desired.spec))?,
+            true if desired.spec.kind().is_compose() => {
+                registry_auth::header(image_of(&desired.spec))?
+            }
+            true => registry_auth::header_to_store(image_of(&desired.spec))?,
             false => None,
         };
         let references = container(&mut desired.spec);
