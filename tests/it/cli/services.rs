@@ -286,7 +286,7 @@ fn ctrl_c_leaves_the_operation_running() {
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGINT).unwrap();
     stdout.read_to_string(&mut text).unwrap();
     let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0));
+    assert_eq!(output.status.code(), Some(130));
     assert!(text.ends_with(&format!(
         "Operation continuing in background.\nUse `skep service ps {ID}` to check progress.\n"
     )));

@@ -74,5 +74,5 @@ fn rollback(args: &Rollback, ctx: &mut Context) -> Result<(), CliError> {
     if args.detach {
         return node_warnings::report_service(ctx, &service.id, true);
     }
-    progress::wait(ctx, &service.id, &args.service, args.quiet)
+    progress::wait_with(ctx, &service.id, watch::Watch::for_rollback(&args.service), args.quiet)
 }

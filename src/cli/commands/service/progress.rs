@@ -2,7 +2,8 @@
 //!
 //! [`Watch`] is a pure state machine: it takes the daemon's state and the time, and returns lines
 //! to show and the outcome. [`wait`] polls every [`POLL_INTERVAL_MILLIS`], draws, and handles Ctrl-C, which
-//! leaves the operation running. On a pipe, only changed lines are printed.
+//! leaves the operation running. Its result is then unknown, so the status is not 0.
+//! On a pipe, only changed lines are printed.
 
 use std::os::fd::AsFd;
 use std::time::Instant;
@@ -14,10 +15,11 @@ use skep_model::engine::service::Service;
 
 use super::path;
 use super::watch::{ServiceSnapshot, WaitOutcome, Watch};
+use crate::attach::signals::INTERRUPTED;
 use crate::client::Client;
 use crate::client::query::Filters;
 use crate::context::{Context, columns};
-use crate::error::{CliError, plain};
+use crate::error::{CliError, exit_with, plain};
 use crate::node_warnings;
 use crate::output::screen::Screen;
 use crate::tasks::failed_task;
@@ -27,26 +29,35 @@ const POLL_INTERVAL_MILLIS: u16 = 200;
 
 /// Waits until a service converges. `name` is the name that the user typed.
 pub(crate) fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
+    wait_with(ctx, id, Watch::new(name), quiet)
+}
+
+/// Waits until `watch` has an outcome.
+pub(crate) fn wait_with(
+    ctx: &mut Context,
+    id: &str,
+    watch: Watch,
+    quiet: bool,
+) -> Result<(), CliError> {
     let mut sigint = SigSet::empty();
     sigint.add(Signal::SIGINT);
     let signals = sigint
         .thread_block()
         .and_then(|()| SignalFd::with_flags(&sigint, SfdFlags::SFD_CLOEXEC))
         .map_err(signal_error)?;
-    let result = watch(ctx, id, name, quiet, &signals);
+    let result = poll_service(ctx, id, watch, quiet, &signals);
     sigint.thread_unblock().map_err(signal_error)?;
     result
 }
 
-fn watch(
+fn poll_service(
     ctx: &mut Context,
     id: &str,
-    name: &str,
+    mut watch: Watch,
     quiet: bool,
     signals: &SignalFd,
 ) -> Result<(), CliError> {
     let start = Instant::now();
-    let mut watch = Watch::new(name);
     let mut screen = Screen::default();
     ctx.flush()?;
     loop {
@@ -81,10 +92,11 @@ fn watch(
                 // Consume the signal, or it would kill the process once it is unblocked.
                 signals.read_signal().map_err(signal_error)?;
                 if !quiet {
+                    let name = watch.name();
                     ctx.print_line("Operation continuing in background.")?;
                     ctx.print_line(&format!("Use `skep service ps {name}` to check progress."))?;
                 }
-                return Ok(());
+                return exit_with(INTERRUPTED);
             }
             Err(error) => return Err(signal_error(error)),
         }

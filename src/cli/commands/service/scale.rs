@@ -38,7 +38,7 @@ pub(crate) fn run(args: &Scale, ctx: &mut Context) -> Result<(), CliError> {
         for (id, name) in &scaled {
             match progress::wait(ctx, id, name, false) {
                 Ok(()) => {}
-                Err(error @ CliError::Output(_)) => return Err(error),
+                Err(error @ (CliError::Output(_) | CliError::Status(_))) => return Err(error),
                 Err(error) => errors.push(error.problem().prefixed(format!("{name}: "))),
             }
         }

@@ -49,7 +49,7 @@ pub(crate) struct ServiceSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WaitOutcome {
     Converged,
-    /// The update or rollback was paused.
+    /// The update was paused or rolled back, or tasks have failed.
     Failed(Problem),
 }
 
@@ -85,6 +85,8 @@ pub(crate) struct Watch {
     /// The sum of the image pulls that tasks wait for.
     pull: Option<PullStatus>,
     is_rolling_back: bool,
+    /// The user has asked for a rollback, so its completion is a success.
+    expects_rollback: bool,
     name: String,
     task_errors: TaskErrors,
     /// Task errors since the last call of [`Self::take_messages`].
@@ -100,8 +102,34 @@ impl Watch {
         Self { name: name.to_owned(), ..Self::default() }
     }
 
+    /// As [`Self::new`], after the user has asked for a rollback.
+    #[must_use]
+    pub(crate) fn for_rollback(name: &str) -> Self {
+        Self { expects_rollback: true, ..Self::new(name) }
+    }
+
+    /// The service as the user named it.
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Processes one poll result. `now` is in milliseconds.
     pub(crate) fn step(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
+        let outcome = self.observe(now, snapshot)?;
+        // Each write clears the update status, so a rollback has undone the awaited write.
+        let state = snapshot.service.update_status.as_ref().map(|status| status.state);
+        let was_undone = !self.expects_rollback
+            && matches!(state, Some(UpdateState::RollbackStarted | UpdateState::RollbackCompleted));
+        if was_undone && outcome == WaitOutcome::Converged {
+            self.verify_line = Some(format!("Service {} rolled back", self.name));
+            let problem = Problem::new(format!("the update of {} was rolled back", self.name));
+            let command = format!("skep service ps --no-trunc {}", self.name);
+            return Some(WaitOutcome::Failed(problem.mention("", command).advise(" shows why")));
+        }
+        Some(outcome)
+    }
+
+    fn observe(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
         self.pull = task_pull::combined(snapshot.tasks.iter().map(|task| &**task));
         if snapshot.service.spec.stopped {
@@ -217,6 +245,13 @@ impl Watch {
     /// The manager completes an update without the slots that cannot be placed.
     fn on_completed(&mut self, snapshot: &ServiceSnapshot) -> WaitOutcome {
         let (running, _) = self.count_tasks(snapshot);
+        // With the failure action `continue`, or below the failure ratio, failures do not stop it.
+        if let Some(task) = failed_slots(snapshot).next() {
+            let failure = describe(task, &snapshot.service);
+            self.errors.retain(|error| *error != failure);
+            let summary = Problem::new(format!("{} was updated, but its tasks fail", self.name));
+            return WaitOutcome::Failed(Problem::join([summary, failure], "\n"));
+        }
         let waiting: Vec<&ObservedTask> =
             current_tasks(snapshot).into_values().filter(|it| is_unplaced(it)).collect();
         if waiting.is_empty() {
@@ -326,6 +361,15 @@ fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<(u64, &str), &ObservedT
     slots
         .filter_map(|(slot, all)| Some((slot, all.into_iter().max_by_key(|it| state_rank(it))?)))
         .collect()
+}
+
+/// The failed task of each slot that does not run, and whose last task to end has failed.
+fn failed_slots(snapshot: &ServiceSnapshot) -> impl Iterator<Item = &ObservedTask> {
+    let slots = by_slot(&snapshot.service, &snapshot.tasks).into_values();
+    slots
+        .filter(|tasks| !tasks.iter().any(|task| task.verdict.is_up()))
+        .filter_map(|tasks| tasks.into_iter().rfind(|task| task.has_ended()))
+        .filter(|task| task.verdict == Verdict::Failed)
 }
 
 /// The number of replicas that have only tasks which are shut down.

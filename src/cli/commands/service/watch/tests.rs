@@ -211,6 +211,17 @@ fn update_status_determines_the_outcome() {
 }
 
 #[test]
+fn only_a_requested_rollback_is_a_success() {
+    let mut snapshot = replicated(1, &["running"]);
+    snapshot.service.update_status =
+        Some(UpdateStatus { state: UpdateState::RollbackCompleted, ..UpdateStatus::default() });
+    for (mut watch, succeeds) in [(Watch::new("svc"), false), (Watch::for_rollback("svc"), true)] {
+        let outcome = [0, 5_000].into_iter().find_map(|now| watch.poll(now, &snapshot)).unwrap();
+        assert_eq!(outcome == WaitOutcome::Converged, succeeds, "{outcome:?}");
+    }
+}
+
+#[test]
 fn creation_times_are_compared_numerically() {
     let mut snapshot = replicated(1, &["pending", "pending"]);
     for (task, (created, error)) in
