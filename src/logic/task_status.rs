@@ -21,6 +21,7 @@ pub(crate) fn status(state: TaskState, timestamp: Wall, message: &str) -> TaskSt
         exit_code: None,
         ports: Vec::new(),
         problem: None,
+        is_final_exit: false,
     }
 }
 

@@ -23,8 +23,9 @@ pub enum ContainerStanding {
     Normal,
     /// The user has stopped this replica, so its slot gets no new task by itself.
     Stopped,
-    /// The slot has since run on another node, so this container is no longer listed.
-    Moved,
+    /// The slot uses another container, so this one is no longer listed. The slot has since run on
+    /// another node, or a rollback has kept an older container.
+    Superseded,
 }
 
 /// Stops or starts one of several replicas.

@@ -147,6 +147,7 @@ fn task_spec() -> TaskSpec {
             delay: Span::from_secs(3),
             max_attempts: 4,
             window: Span::from_secs(60),
+            on_interruption: false,
         },
         placement: Placement {
             constraints: strings(&["node.role==worker"]),
@@ -305,6 +306,7 @@ pub fn task() -> Task {
             exit_code: Some(1),
             ports: vec![port(PublishMode::Host)],
             problem: None,
+            is_final_exit: false,
         },
         job_iteration: 6,
         not_before: Some(Wall(9)),

@@ -271,6 +271,12 @@ fn check_restart(policy: &RestartPolicy) -> Result<(), SpecError> {
     if policy.delay.0 > 365 * day_us || policy.window.0 > 365 * day_us {
         return reject("TaskSpec: restart-delay and restart-window cannot be longer than a year");
     }
+    if policy.on_interruption && policy.condition != RestartCondition::None {
+        return reject(
+            "TaskSpec: OnInterruption needs the restart condition none: remove it, because the \
+             other conditions already restart an interrupted task",
+        );
+    }
     Ok(())
 }
 
@@ -306,7 +312,7 @@ fn check_schedule(spec: &ServiceSpec) -> Result<(), SpecError> {
         );
     }
     let restart = &spec.task.restart;
-    if restart.condition != RestartCondition::None && restart.max_attempts == 0 {
+    if restart.restarts_interrupted() && restart.max_attempts == 0 {
         return reject(
             "a scheduled job cannot restart without a limit, because a failing run would never end: \
              turn restarts off, or set a maximum number of attempts",

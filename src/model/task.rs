@@ -12,7 +12,7 @@ use super::container::ContainerStanding;
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
-use super::service::{Labels, Port, RestartCondition, Service, TaskSpec};
+use super::service::{Labels, Port, Service, TaskSpec};
 use crate::label;
 use crate::problem::Problem;
 
@@ -156,17 +156,13 @@ impl Task {
         self.desired <= TaskState::Complete
     }
 
-    /// Whether its node may still have to start this task, which is in `state`, or a successor.
+    /// Whether its node may still have to start this task, which has `status`, or a successor.
     #[must_use]
-    pub fn may_start(&self, state: TaskState) -> bool {
-        let restarts = match self.spec.restart.condition {
-            RestartCondition::None => false,
-            RestartCondition::OnFailure => state != TaskState::Complete,
-            RestartCondition::Any => {
-                (state, self.desired) != (TaskState::Complete, TaskState::Complete)
-            }
-        };
-        self.should_run() && (restarts || !state.is_terminal())
+    pub fn may_start(&self, status: &TaskStatus) -> bool {
+        let is_completed_job =
+            (status.state, self.desired) == (TaskState::Complete, TaskState::Complete);
+        let restarts = self.spec.restart.restarts_after(status) && !is_completed_job;
+        self.should_run() && (restarts || !status.state.is_terminal())
     }
 
     /// The lowest feature level at which a node can run the task.
@@ -319,6 +315,10 @@ pub struct TaskStatus {
     /// The fields of `err`, if it has a remedy or mentions names.
     #[serde(with = "Advisory::<13>")]
     pub problem: Option<Problem>,
+    /// The program has exited by itself, and its policy restarts only an interrupted task
+    /// ([`super::service::RestartPolicy::on_interruption`]).
+    #[serde(with = "Since::<14>")]
+    pub is_final_exit: bool,
 }
 
 impl TaskStatus {
@@ -332,7 +332,17 @@ impl TaskStatus {
     /// and a task record on disk lack those.
     #[must_use]
     pub fn equals_as_text(&self, other: &Self) -> bool {
-        let Self { state, timestamp, message, err, pid, exit_code, ports, problem: _ } = self;
+        let Self {
+            state,
+            timestamp,
+            message,
+            err,
+            pid,
+            exit_code,
+            ports,
+            problem: _,
+            is_final_exit,
+        } = self;
         *state == other.state
             && *timestamp == other.timestamp
             && *message == other.message
@@ -340,6 +350,7 @@ impl TaskStatus {
             && *pid == other.pid
             && *exit_code == other.exit_code
             && *ports == other.ports
+            && *is_final_exit == other.is_final_exit
     }
 
     pub fn set_error(&mut self, problem: Problem) {

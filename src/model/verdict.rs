@@ -83,6 +83,7 @@ impl engine::task::Task {
             exit_code: None,
             ports: Vec::new(),
             problem: None,
+            is_final_exit: false,
         };
         if self.status.unhealthy {
             status.mark_unhealthy();

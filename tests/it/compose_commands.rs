@@ -132,7 +132,8 @@ fn attached_up_loses_no_output_and_no_failure() {
     project.exits(7, "up --abort-on-container-exit test db web");
     assert_eq!(fs::read_to_string(project.path("out/runs")).unwrap(), "\n");
     let error = project.exits(1, "up test").err;
-    assert!(error.contains("set restart: \"no\"") && error.contains("only failing"), "{error}");
+    assert!(error.contains("these services have failed: test"), "{error}");
+    assert_eq!(fs::read_to_string(project.path("out/runs")).unwrap(), "\n\n");
     assert_eq!(project.ok("ps -q"), "");
 }
 

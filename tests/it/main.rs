@@ -59,6 +59,8 @@ mod published_ports;
 mod readback;
 mod registry_login;
 mod released_data;
+mod restart_default;
+mod rollbacks;
 mod runtime;
 mod service;
 mod service_image;

@@ -199,6 +199,7 @@ fn restart(policy: &RestartPolicy) -> task_json::RestartPolicy {
         delay: Some(nanos(policy.delay)),
         max_attempts: Some(policy.max_attempts),
         window: Some(nanos(policy.window)).filter(|window| *window != 0),
+        on_interruption: policy.on_interruption,
     }
 }
 

@@ -51,6 +51,13 @@ pub(crate) fn preserve(
     if sent.task_template.on_disconnect.is_none() {
         new.on_disconnect = old.on_disconnect;
     }
+    let sent_restart = sent.task_template.restart_policy.as_ref();
+    if let (Some(new), Some(old)) = (&mut new.restart_policy, old.restart_policy)
+        && sent_restart.is_none_or(|it| it.on_interruption.is_none())
+        && new.condition == old.condition
+    {
+        new.on_interruption = old.on_interruption;
+    }
     if let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec) {
         preserve_newer_fields(new, &old, version);
         sent.task_template.container_spec.preserve(new, old);

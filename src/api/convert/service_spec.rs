@@ -292,6 +292,7 @@ fn restart(policy: &task_json::RestartPolicy) -> Result<RestartPolicy, ApiError>
         delay: time(policy.delay, default.delay, "TaskSpec: restart-delay")?,
         max_attempts: policy.max_attempts.unwrap_or(default.max_attempts),
         window: time(policy.window, default.window, "TaskSpec: restart-window")?,
+        on_interruption: policy.on_interruption,
     })
 }
 

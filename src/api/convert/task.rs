@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skep_base::collections::BTreeMap;
 use skep_base::id::ServiceId;
 use skep_logic::view::View;
+use skep_model::container::ContainerStanding;
 use skep_model::engine::{Version, task as json};
 use skep_model::problem::Details;
 use skep_model::service::Service;
@@ -90,6 +91,7 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
             .filter(|_| task.desired < TaskState::Running)
             .map(|time| time.to_string())
             .unwrap_or_default(),
+        superseded: task.standing == ContainerStanding::Superseded,
         ..json::Task::default()
     }
 }

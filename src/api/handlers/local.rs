@@ -48,8 +48,9 @@ pub(super) fn view_for(
         return engine.view();
     }
     let mut view = view(engine)?;
-    view.tasks
-        .retain(|it| it.desired != TaskState::Remove && it.standing != ContainerStanding::Moved);
+    view.tasks.retain(|it| {
+        it.desired != TaskState::Remove && it.standing != ContainerStanding::Superseded
+    });
     let description = engine.host_info().description.clone();
     let (meta, spec, address) = <_>::default();
     let node = view.node.map(|id| Node {

@@ -59,19 +59,19 @@ pub(super) fn schedule(service: &Field<'_>, is_awaited: bool) -> (String, String
     (expression, extensions.text("time_zone").unwrap_or_default())
 }
 
-/// Without any setting, a service with a `deploy` section restarts always under Swarm's defaults.
-/// Any other may be a command that should run once, so it restarts only after a failure. A job runs
-/// once.
+/// Without any setting, a job runs once, and a Compose service runs again only after an interruption.
+/// Under Swarm's defaults, a service with a `deploy` section always restarts. Any other may be a
+/// command that should run once, so it restarts only after a failure.
 pub(super) fn restart_policy(
     service: &Field<'_>,
     is_job: bool,
     defaults: Defaults,
 ) -> RestartPolicy {
     let deploy = service.get("deploy");
-    let default = match (is_job, &deploy) {
-        (true, _) => "none",
-        (false, Some(_)) if defaults == Defaults::Swarm => "any",
-        (false, _) => "on-failure",
+    let default = match (is_job, defaults, &deploy) {
+        (true, ..) | (false, Defaults::Compose, _) => "none",
+        (false, Defaults::Swarm, Some(_)) => "any",
+        (false, Defaults::Swarm, None) => "on-failure",
     };
     let short = service.get("restart").and_then(|restart| restart.parse(parse_restart));
     let (condition, max_attempts) = short.unwrap_or((default, None));
@@ -79,6 +79,7 @@ pub(super) fn restart_policy(
         return RestartPolicy {
             condition: condition.to_owned(),
             max_attempts,
+            on_interruption: short.is_none() && !is_job && defaults == Defaults::Compose,
             ..Default::default()
         };
     };
@@ -88,6 +89,7 @@ pub(super) fn restart_policy(
         delay: policy.duration("delay"),
         max_attempts: policy.number("max_attempts").or(max_attempts),
         window: policy.duration("window"),
+        on_interruption: false,
     }
 }
 

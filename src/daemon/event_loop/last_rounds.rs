@@ -40,6 +40,7 @@ impl EventLoop {
         let leaderless = self.shared.leaderless_for();
         let run = move || {
             let deadline = Instant::now() + STOP_TIMEOUT;
+            host.mark_containers_stopped();
             if smol::block_on(host.stop_containers(Some(&data), deadline)) {
                 host.data_store.standbys().mark_writers_stopped();
             }

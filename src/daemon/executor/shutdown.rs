@@ -83,6 +83,15 @@ impl Host {
         }
     }
 
+    /// Records that the host is shutting down for all running containers. One that fails because its
+    /// database has stopped for the last round then starts again after the boot.
+    pub(crate) fn mark_containers_stopped(&self) {
+        match self.running_containers(None) {
+            Ok(running) => running.into_iter().for_each(|task| self.runtime.mark_stopped(task)),
+            Err(err) => log_chain!(error, err, "cannot list the running containers"),
+        }
+    }
+
     fn running_containers(&self, data: Option<&[DataName]>) -> Result<Vec<TaskId>, RuntimeError> {
         if let Some(data) = data {
             return self.runtime.running_writers(data);

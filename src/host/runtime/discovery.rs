@@ -125,7 +125,9 @@ impl Runtime {
                 Phase::Running => {
                     DiscoveredState::Running { pid: state.pid, started: Wall(state.started_us) }
                 }
-                Phase::Exited => DiscoveredState::Exited(ExitRecord::from_exit(&state.exit)),
+                Phase::Exited => {
+                    DiscoveredState::Exited(ExitRecord::from_exit(&state.exit, &shim.paths))
+                }
                 Phase::Failed => {
                     // The shim counts as gone once it releases its lock.
                     log_err_chain!(debug, client.send(Request::Bye), "task {}", shim.task);
@@ -223,7 +225,7 @@ pub(super) fn read_exit(
         Err(err) => return Err(err).context("read", &path),
     };
     match Exit::decode_record(&bytes, task.0.0) {
-        Ok(exit) => Ok(Some(ExitRecord::from_exit(&exit))),
+        Ok(exit) => Ok(Some(ExitRecord::from_exit(&exit, paths))),
         Err(err) => {
             log::error!("{err} in {path:?}: the exit status of task {task} is unknown");
             Ok(Some(ExitRecord::lost()))
@@ -232,12 +234,13 @@ pub(super) fn read_exit(
 }
 
 impl ExitRecord {
-    pub(super) fn from_exit(exit: &Exit) -> Self {
+    pub(super) fn from_exit(exit: &Exit, paths: &TaskPaths) -> Self {
         Self {
             code: i32::from(exit.code),
             oom: exit.oom_killed,
             shim_lost: false,
             lease_expired: exit.lease_expired,
+            was_stopped: paths.stop_marker().exists(),
             started: Wall(exit.started_us),
             finished: Wall(exit.finished_us),
         }
@@ -252,6 +255,7 @@ impl ExitRecord {
             oom: false,
             shim_lost: true,
             lease_expired: false,
+            was_stopped: false,
             started: Wall(0),
             finished: Wall(u64::try_from(now.as_micros()).unwrap_or(0)),
         }

@@ -134,7 +134,17 @@ impl Runtime {
             Orphan::find(&self.config, task).map(|it| it.signal(number)).ok_or(err)
         })?;
         self.thaw(task);
+        // The signal goes first, because it must not wait for a slow disk.
+        if sent {
+            self.mark_stopped(task);
+        }
         Ok(sent)
+    }
+
+    /// Records that the container's next exit is not its own, for a daemon that starts later.
+    pub fn mark_stopped(&self, task: TaskId) {
+        let result = std::fs::write(self.paths(task).stop_marker(), "");
+        log_err!(warn, result, "cannot record that task {task} was stopped");
     }
 
     /// Stops the container for a host shutdown. After the next boot it counts as lost, as after a

@@ -119,6 +119,8 @@ pub struct ExitRecord {
     pub shim_lost: bool,
     /// The shim stopped it because the lease expired.
     pub lease_expired: bool,
+    /// skep had sent its stop signal, or had begun to shut the host down.
+    pub was_stopped: bool,
     /// When it started, zero when it did not.
     pub started: Wall,
     pub finished: Wall,
@@ -251,6 +253,11 @@ impl TaskPaths {
     /// Marks a container that was stopped by a host shutdown.
     fn shutdown_marker(&self) -> PathBuf {
         self.data.join("went-down")
+    }
+
+    /// Exists if the container's exit is not its own ([`ExitRecord::was_stopped`]).
+    fn stop_marker(&self) -> PathBuf {
+        self.data.join("stopped")
     }
 
     fn log(&self) -> PathBuf {

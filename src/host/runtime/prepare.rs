@@ -62,7 +62,9 @@ impl Runtime {
         create_dir(&paths.exec, 0o700)?;
         inputs.lasting_id.map_or(Ok(()), |id| self.join_container(task, id))?;
         create_dir(&paths.data.join("log"), 0o700)?;
-        for stale in [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker()] {
+        for stale in
+            [paths.exit_record(), paths.lost_marker(), paths.shutdown_marker(), paths.stop_marker()]
+        {
             ignore_not_found(std::fs::remove_file(&stale)).context("remove", &stale)?;
         }
         hit(Point::ContainerFolders);

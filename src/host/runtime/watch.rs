@@ -224,7 +224,8 @@ impl WatchLoop {
         let (task, client) = &self.shims[index];
         match client.receive(Instant::now()) {
             Ok(Received::Reply(Reply::State(state))) if state.phase == Phase::Exited => {
-                self.report_exit(*task, ExitRecord::from_exit(&state.exit));
+                let paths = TaskPaths::new(&self.config, *task);
+                self.report_exit(*task, ExitRecord::from_exit(&state.exit, &paths));
                 if !state.record_saved {
                     return PollOutcome::Keep;
                 }

@@ -13,7 +13,8 @@ use super::mounted_names;
 #[must_use]
 pub(crate) fn blocks_final_copy(current: &VolumeMove, task: &Task) -> bool {
     let state = task.status.state;
-    let may_run = !state.is_terminal() || task.may_start(state) || !task.addresses.is_empty();
+    let may_run =
+        !state.is_terminal() || task.may_start(&task.status) || !task.addresses.is_empty();
     let is_on_source = task.is_assigned() && task.node == Some(current.from);
     is_on_source && may_run && mounted_volume(current, task).is_some()
 }

@@ -132,7 +132,7 @@ pub fn task_uses(tasks: &[(Task, Digest)]) -> BTreeMap<Digest, TaskUse> {
         if recent.len() < 2 {
             recent.insert(*image);
         }
-        let task_use = if !state.is_terminal() || task.may_start(state) {
+        let task_use = if !state.is_terminal() || task.may_start(&task.status) {
             TaskUse::Active
         } else if recent.contains(image) {
             TaskUse::Recent

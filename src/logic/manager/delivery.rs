@@ -97,7 +97,7 @@ impl Recipient {
 
 fn containers(store: &Store, node: NodeId) -> impl Iterator<Item = &ContainerSpec> {
     let tasks = store.tasks_of_node(node);
-    let tasks = tasks.filter(|task| task.is_assigned() && task.may_start(task.status.state));
+    let tasks = tasks.filter(|task| task.is_assigned() && task.may_start(&task.status));
     tasks.filter_map(|task| restore::authorized_spec(store, task))
 }
 

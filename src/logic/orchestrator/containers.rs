@@ -27,7 +27,7 @@ fn has_level(tx: &Transaction<'_>) -> bool {
 /// container with its last task that ran, so the history keeps this one.
 pub(super) fn holder<'a>(tx: &'a Transaction<'_>, slot: &[TaskId]) -> Option<&'a Task> {
     let service = Some(tx.service()).filter(|it| it.spec.keeps_containers() && has_level(tx))?;
-    let tasks = || slot.iter().filter_map(|id| tx.task(*id));
+    let tasks = || slot.iter().filter_map(|id| tx.task(*id)).filter(|it| !is_superseded(it));
     let fits = |it: &&Task| !it.is_outdated(service) || it.has_container_of(service);
     let used = tasks().rfind(|it| it.has_used_container()).filter(fits);
     // After a power cut or a lost shim, a task that ran has no exit code.
@@ -63,27 +63,44 @@ pub(super) fn is_sole_replica(tx: &Transaction<'_>, task: &Task) -> bool {
         && tx.store.nodes().all(|it| it.feature_level() >= LEVEL)
 }
 
-/// Marks the containers that a slot has left on other nodes, which cannot know that themselves.
-pub(super) fn mark_moved(tx: &mut Transaction<'_>) {
+fn is_superseded(task: &Task) -> bool {
+    task.standing == ContainerStanding::Superseded
+}
+
+/// Marks the containers that their slots no longer use. Their nodes cannot know that themselves.
+pub(super) fn mark_superseded(tx: &mut Transaction<'_>) {
     if !(tx.service().spec.kind().is_compose() && has_level(tx)) {
         return;
     }
     for slot in tx.slots().occupied.values() {
-        let Some(last) = slot.iter().rposition(|id| tx.task(*id).is_some_and(Task::has_run)) else {
-            continue;
-        };
-        let node = tx.task(slot[last]).and_then(|it| it.node);
-        let is_left = |it: &Task| {
-            it.node != node && !it.should_run() && it.standing != ContainerStanding::Moved
-        };
-        for id in &slot[..last] {
-            if tx.task(*id).is_some_and(is_left)
-                && let Some(task) = tx.edit(*id)
-            {
-                task.standing = ContainerStanding::Moved;
+        for find in [rolled_back, left_on_other_nodes] {
+            let tasks = slot.iter().filter_map(|id| tx.task(*id));
+            let tasks = Vec::from_iter(tasks.filter(|it| !is_superseded(it)));
+            for id in find(tx, &tasks) {
+                if let Some(task) = tx.edit(id) {
+                    task.standing = ContainerStanding::Superseded;
+                }
             }
         }
     }
+}
+
+/// The tasks of a failed start-first update, which the slot's older task has survived.
+fn rolled_back(tx: &Transaction<'_>, slot: &[&Task]) -> Vec<TaskId> {
+    let is_survivor =
+        |it: &&Task| it.is_active() && it.has_running_container() && !tx.is_outdated(it);
+    let Some(position) = slot.iter().position(is_survivor) else { return Vec::new() };
+    let survivor = slot[position].container_id();
+    let is_abandoned =
+        |it: &&&Task| !it.should_run() && tx.is_outdated(it) && it.container_id() != survivor;
+    slot[position..].iter().filter(is_abandoned).map(|it| it.id).collect()
+}
+
+/// The earlier tasks on other nodes than the one on which the slot has last run.
+fn left_on_other_nodes(_: &Transaction<'_>, slot: &[&Task]) -> Vec<TaskId> {
+    let Some(last) = slot.iter().rposition(|it| it.has_run()) else { return Vec::new() };
+    let is_left = |it: &&&Task| it.node != slot[last].node && !it.should_run();
+    slot[..last].iter().filter(is_left).map(|it| it.id).collect()
 }
 
 /// Stops the service again once the task that only creates its container has ended.
@@ -133,7 +150,7 @@ pub(crate) fn execute(tx: &mut Transaction<'_>, service: &Service, command: Repl
         if command.should_run { ContainerStanding::Normal } else { ContainerStanding::Stopped };
     for id in slot {
         tx.set_desired(*id, TaskState::Shutdown);
-        if let Some(task) = tx.edit(*id).filter(|it| it.standing != ContainerStanding::Moved) {
+        if let Some(task) = tx.edit(*id).filter(|it| !is_superseded(it)) {
             task.standing = standing;
         }
     }

@@ -11,7 +11,7 @@
 use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Wall};
-use skep_model::service::{JobStatus, Mode, RestartCondition, Service};
+use skep_model::service::{JobStatus, Mode, Service};
 use skep_model::task::{Task, TaskState};
 
 use super::transaction::{SlotKey, Transaction};
@@ -104,10 +104,12 @@ fn was_stopped(tx: &Transaction<'_>, ids: &[TaskId]) -> bool {
     let failed = current_run_tasks(tx, ids).filter(|task| restart::exited_on_its_own(task)).count();
     let has_attempts_left = policy.max_attempts == 0
         || u64::try_from(failed).is_ok_and(|failed| failed <= policy.max_attempts);
-    let may_retry = has_attempts_left && policy.condition != RestartCondition::None;
     let needs_successor = |task: &Task| match task.status.state {
         TaskState::Shutdown | TaskState::Orphaned => true,
-        state => nodes::was_unfit(task) || (state.is_terminal() && may_retry),
+        state => {
+            let may_retry = has_attempts_left && policy.restarts_after(&task.status);
+            nodes::was_unfit(task) || (state.is_terminal() && may_retry)
+        }
     };
     let mut tasks = current_run_tasks(tx, ids);
     tx.service().spec.schedule.is_none()

@@ -10,6 +10,7 @@
 
 mod adopt;
 mod containers;
+mod final_exit;
 mod global;
 mod handover;
 pub(crate) mod jobs;
@@ -150,7 +151,7 @@ pub fn reconcile(
     update::park_unplaced(tx, service_state.update.as_mut(), wake);
     restart::promote(tx, service_state, wake);
     nodes::cancel_failed_moves(tx, service_state);
-    containers::mark_moved(tx);
+    containers::mark_superseded(tx);
     reaper::reap(tx);
     tx.delete_removed(service.id);
     outcome
@@ -180,6 +181,7 @@ fn reconcile_slots(
     jobs::stop_previous_runs(tx);
     nodes::evict(tx, service_state, wake);
     nodes::cancel_failed_moves(tx, service_state);
+    final_exit::stop_other_tasks(tx, service_state, wake);
     nodes::reconcile_lost(tx, service_state, wake);
     restart::replace_exited(tx, service_state, wake);
     restart::end_backoff(tx, service_state);

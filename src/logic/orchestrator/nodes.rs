@@ -25,7 +25,8 @@
 //! * A job's task is replaced only after [`JOB_RETURN_TIMEOUT`], because the replacement would repeat
 //!   its work. If the replacement loses the slot, it stays in the history.
 //! * A global service's task cannot move, so it stays. So does one that a user has stopped on its node.
-//! * As in Swarm, a task with restart condition `none` is not replaced.
+//! * As in Swarm, a task with restart condition `none` is not replaced, unless its policy has
+//!   `on_interruption` ([`final_exit`]).
 //!
 //! **Invariant** (per slot, after each reconcile): at most one desired, unfinished, up-to-date task
 //! is unassigned or on a `Ready` node, and at most one more is on a `Down` or `Unknown` node. An
@@ -42,7 +43,7 @@ use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::transaction::{SlotKey, Transaction};
 use super::{ServiceState, WakeTime};
-use super::{handover, moves, placement, restart, update, volumes};
+use super::{final_exit, handover, moves, placement, restart, update, volumes};
 use crate::failover::RETURN_TIMEOUT;
 use crate::scheduler;
 use crate::scheduler::constraint::satisfies_constraints;
@@ -290,7 +291,7 @@ pub(super) fn reconcile_lost(
             tx.task(it.id).is_some_and(Task::stops_on_disconnect)
                 || !is_awaited_job(tx, service_state, wake, it.id)
         };
-        if lost.any(is_replaceable) {
+        if lost.any(is_replaceable) && !final_exit::ends_slot(tx, ids) {
             replace_lost(tx, service_state, *key, &active);
         }
     }

@@ -15,7 +15,7 @@
 
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time, Wall};
-use skep_model::service::{RestartCondition, Service};
+use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
 
 use super::nodes::{self, StartBlocker};
@@ -35,16 +35,14 @@ pub(super) const FAILURES_BEFORE_BACKOFF: usize = 3;
 pub(super) const BACKOFF_MIN: Span = Span::from_secs(1);
 
 /// Whether the policy allows replacing tasks that did not exit on their own. As in Swarm, condition
-/// `none` also prevents rescheduling to another node. Jobs are always rescheduled, because they
-/// must complete, except under Compose or with a schedule: those must not run twice.
+/// `none` also prevents rescheduling to another node, unless the policy has `on_interruption`. Jobs
+/// are always rescheduled, because they must complete, except under Compose or with a schedule:
+/// those must not run twice.
 pub(super) fn may_reschedule(service: &Service) -> bool {
     (service.spec.mode.is_job()
         && !service.spec.kind().is_compose()
         && service.spec.schedule.is_none())
-        || match service.spec.task.restart.condition {
-            RestartCondition::None => false,
-            RestartCondition::OnFailure | RestartCondition::Any => true,
-        }
+        || service.spec.task.restart.restarts_interrupted()
 }
 
 /// Creates successors for exited tasks, as the policy allows.
@@ -136,11 +134,7 @@ fn create_successor(tx: &mut Transaction<'_>, key: SlotKey, task: &Task, ids: &[
 pub(super) fn should_restart(tx: &Transaction<'_>, task: &Task, slot: &[TaskId]) -> bool {
     let service = tx.service();
     let policy = &service.spec.task.restart;
-    let condition = match policy.condition {
-        RestartCondition::Any => true,
-        RestartCondition::OnFailure => task.status.state != TaskState::Complete,
-        RestartCondition::None => false,
-    };
+    let condition = policy.restarts_after(&task.status);
     if !condition || policy.max_attempts == 0 {
         return condition;
     }

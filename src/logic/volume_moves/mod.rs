@@ -29,7 +29,7 @@ use skep_model::container::ContainerStanding;
 use skep_model::data_name::DataName;
 use skep_model::node::{Node, NodeState};
 use skep_model::problem::Problem;
-use skep_model::service::{Mode, RestartCondition, Service};
+use skep_model::service::{Mode, Service};
 use skep_model::task::{Task, TaskState};
 use skep_model::verdict::Verdict;
 use skep_model::volume_move::{Phase, VolumeMove};
@@ -157,20 +157,20 @@ pub fn successors(view: &View, current: &VolumeMove) -> Successors {
             view.tasks.iter().filter(|it| (it.service, it.slot) == (task.service, task.slot));
         (task.desired, task.status.state) == (TaskState::Shutdown, TaskState::Shutdown)
             && task.standing != ContainerStanding::Stopped
-            && task.spec.restart.condition != RestartCondition::None
+            && task.spec.restart.restarts_interrupted()
             && is_recent(task)
             && view.services.iter().any(|it| it.id == task.service && refills(it))
             && !slot
                 .any(|it| it.should_run() || (is_on_target(it) && is_recent(it) && it.has_run()))
     };
     for task in view.tasks.iter().filter(|task| has_moved(task)) {
-        let (service, state) = (&task.service_name, task.status.state);
+        let service = &task.service_name;
         let runs = is_on_target(task) && task.status.verdict(false).is_up();
         let is_expected = is_on_target(task) || task.node.is_none() || follows(task);
         if task.status.verdict(false) == Verdict::Failed && is_on_target(task) && is_recent(task) {
             let context = format!("service {service} has failed on {}: ", current.to_name);
             found.error = Some(task.status.error().prefixed(context).about(service));
-        } else if (is_expected && task.may_start(state) && !runs) || lacks_successor(task) {
+        } else if (is_expected && task.may_start(&task.status) && !runs) || lacks_successor(task) {
             found.starting = Some(service.to_string());
         }
     }

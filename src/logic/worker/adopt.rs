@@ -110,7 +110,8 @@ impl TaskMachine {
     /// Whether the task was stopped by a reboot and should restart.
     fn restarts_after_reboot(&self) -> bool {
         let should_run = self.desired() == Desired::Running && !self.runs_once();
-        self.rebooted && self.host == HostState::Exited && should_run
+        let has_ended = self.exit.as_ref().is_some_and(|exit| self.is_final_exit(exit));
+        self.rebooted && self.host == HostState::Exited && should_run && !has_ended
     }
 
     /// Whether a run-once task was started and its outcome is unknown.

@@ -26,7 +26,7 @@ use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::object::Meta;
-use skep_model::service::{RestartCondition, RestartPolicy};
+use skep_model::service::RestartPolicy;
 use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::Worker;
@@ -220,17 +220,13 @@ impl Worker {
     fn should_restart(&self, now: Now, state: &TaskMachine, chain: Option<&RestartChain>) -> bool {
         let task = &state.task;
         let policy = &task.spec.restart;
-        let failed = match state.status.state {
-            TaskState::Complete => false,
-            TaskState::Failed | TaskState::Rejected => true,
-            _ => return false,
+        let has_exited = match state.status.state {
+            TaskState::Complete | TaskState::Failed | TaskState::Rejected => true,
+            // An earlier daemon has stopped it.
+            TaskState::Shutdown => policy.on_interruption,
+            _ => false,
         };
-        let condition = match policy.condition {
-            // A completed job task is not restarted.
-            RestartCondition::Any => failed || task.desired != TaskState::Complete,
-            RestartCondition::OnFailure => failed,
-            RestartCondition::None => false,
-        };
+        let condition = has_exited && task.may_start(&state.status);
         if !condition || policy.max_attempts == 0 {
             return condition;
         }
@@ -382,6 +378,7 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
             // Reuse the dynamically assigned host ports.
             ports: status.ports.clone(),
             problem: None,
+            is_final_exit: false,
         },
         ..task.clone()
     }

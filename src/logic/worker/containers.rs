@@ -78,7 +78,7 @@ impl Container {
         self.pid.is_some()
             || !self.task.kind().is_compose()
             || !(self.task.is_removed_container()
-                || self.task.standing == ContainerStanding::Moved
+                || self.task.standing == ContainerStanding::Superseded
                 || all.iter().any(is_hidden_by))
     }
 }

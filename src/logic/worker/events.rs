@@ -139,7 +139,8 @@ mod tests {
     }
 
     fn exited(code: i32, oom: bool, shim_lost: bool) -> Snapshot {
-        let exit = Exit { code, oom, shim_lost, lease_expired: false, at: Wall(0) };
+        let exit =
+            Exit { code, oom, shim_lost, lease_expired: false, was_stopped: false, at: Wall(0) };
         Snapshot { exit: Some(exit), ..state(Exited) }
     }
 

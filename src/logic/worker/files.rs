@@ -160,7 +160,7 @@ impl FileCache {
 
 /// The secrets and configs that these tasks, or successors made without a manager, may start with.
 fn needed_keys<'a>(states: impl Iterator<Item = &'a TaskMachine>) -> impl Iterator<Item = Key> {
-    let live = states.filter(|it| !it.unassigned && it.task.may_start(it.status.state));
+    let live = states.filter(|it| !it.unassigned && it.task.may_start(&it.status));
     live.flat_map(|it| it.task.spec.container.files()).map(|file| file.key)
 }
 

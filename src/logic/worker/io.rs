@@ -172,6 +172,8 @@ pub struct Exit {
     pub shim_lost: bool,
     /// The shim stopped the container because the lease expired.
     pub lease_expired: bool,
+    /// This daemon or an earlier one had sent the stop signal, or had begun to shut the host down.
+    pub was_stopped: bool,
     /// The time of the exit.
     pub at: Wall,
 }

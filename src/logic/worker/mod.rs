@@ -9,7 +9,8 @@
 //! again under the same id, with its slot, address and mounts, and without contacting a registry.
 //! States never move backwards, so it stays `Running` meanwhile, without a pid and out of the
 //! rotation. It is then reported with its new pid and the message `restarted after reboot`. A task
-//! with restart condition `none` fails instead, if it was started before.
+//! with restart condition `none` fails instead, if it was started before. With `on_interruption` it
+//! starts again, unless its exit record shows that the program had exited by itself.
 //!
 //! **While disconnected** from the managers, tasks keep running. The worker first stops tasks that
 //! must not run twice (`session`), and after [`LOCAL_RESTART_DELAY`] creates successors itself

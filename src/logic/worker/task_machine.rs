@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::problem::Problem;
-use skep_model::service::{OnDisconnect, RestartCondition};
+use skep_model::service::OnDisconnect;
 use skep_model::status::Wait;
 use skep_model::task::{Address, Task, TaskState, TaskStatus};
 
@@ -46,6 +46,9 @@ const ERR_STANDBY_LEASE_EXPIRED: &str =
 /// Error of a task whose shim died.
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the \
                              container (exit code unknown)";
+
+/// The exit codes of a program that SIGKILL or SIGTERM has ended.
+const SHUTDOWN_EXIT_CODES: [i32; 2] = [137, 143];
 
 /// What exists of a task on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -323,7 +326,25 @@ impl TaskMachine {
 
     /// Whether the task is never restarted.
     pub(super) fn runs_once(&self) -> bool {
-        self.task.spec.restart.condition == RestartCondition::None
+        !self.task.spec.restart.restarts_interrupted()
+    }
+
+    /// Whether the program has exited by itself, and its policy restarts only an interrupted task.
+    pub(super) fn is_final_exit(&self, exit: &Exit) -> bool {
+        let was_interrupted = self.stopping.is_some()
+            || self.interruption.is_some()
+            || exit.was_stopped
+            || exit.lease_expired
+            || exit.shim_lost;
+        // If a host shuts down while no daemon runs, its init system signals the containers.
+        let was_killed_with_host = self.exited_by_reboot
+            && self.started_at.is_none()
+            && !exit.oom
+            && SHUTDOWN_EXIT_CODES.contains(&exit.code);
+        self.task.spec.restart.on_interruption
+            && self.task.should_run()
+            && !was_interrupted
+            && !was_killed_with_host
     }
 
     /// Notes that the addresses were reported as free. This worker will not create the slot's next
@@ -452,7 +473,8 @@ impl TaskMachine {
         self.status.set_error(err);
         if state.is_terminal() {
             self.status.pid = 0;
-            self.has_uncounted_restart = state != TaskState::Shutdown && self.task.may_start(state);
+            self.has_uncounted_restart =
+                state != TaskState::Shutdown && self.task.may_start(&self.status);
         }
         true
     }
@@ -526,7 +548,10 @@ impl TaskMachine {
         if self.absorb_exit(exit.code, exit.at) {
             return;
         }
-        let stop_requested = self.stopping.is_some() || self.desired() <= Desired::Stopped;
+        let is_final = self.is_final_exit(&exit);
+        let is_stopping = self.stopping.is_some() || self.desired() <= Desired::Stopped;
+        let was_stopped = exit.was_stopped && self.task.spec.restart.on_interruption;
+        let stop_requested = (is_stopping || was_stopped) && !is_final;
         let failed = |text: String| (TaskState::Failed, "started", text);
         let unhealthy =
             self.must_stop_unhealthy() && !self.unassigned && self.kill_deadline.is_none();
@@ -551,6 +576,8 @@ impl TaskMachine {
         };
         if self.set_state(state, exit.at, message, Problem::new(err)) {
             self.status.exit_code = (!exit.shim_lost).then_some(exit.code);
+            self.status.is_final_exit = is_final;
+            self.has_uncounted_restart &= !is_final;
         }
     }
 

@@ -24,8 +24,14 @@ engine! {
         omit {
             container_spec: ContainerExtensions,
             on_disconnect: Option<String>,
+            restart_policy: Option<RestartExtensions>,
             networks: Vec<AttachmentExtensions>,
         }
+    }
+
+    /// The extensions in a `RestartPolicy`.
+    RestartExtensions {
+        omit { on_interruption: Option<bool> }
     }
 
     /// The extensions in a `NetworkAttachmentConfig`.

@@ -42,6 +42,8 @@ engine! {
             job_iteration: Option<Version>,
             /// When the restart delay of a waiting task ends. Docker does not have this field.
             not_before: String,
+            /// Its slot uses another container. Docker does not have this field.
+            superseded: bool,
         }
     }
 
@@ -159,6 +161,9 @@ engine! {
             delay: Option<i64> as span,
             max_attempts: Option<u64>,
             window: Option<i64> as span,
+            /// skep's extension for the condition `none`: replace a task whose program has not exited
+            /// by itself.
+            on_interruption: bool,
         }
     }
 

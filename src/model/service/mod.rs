@@ -16,6 +16,7 @@ use super::network::HOST;
 use super::object::Meta;
 use super::payload::FileRef;
 use super::task::Address;
+use crate::task::{TaskState, TaskStatus};
 
 pub mod cron_dialects;
 mod options;
@@ -488,12 +489,37 @@ pub struct RestartPolicy {
     pub max_attempts: u64,
     /// Attempts older than this do not count; zero counts all.
     pub window: Span,
+    /// With condition `none`: only an exit of the program itself ends the slot. A task that a reboot,
+    /// the loss of its node or skep has interrupted is replaced, and so is one that could not start.
+    /// This is the policy of a Compose service without `restart`.
+    #[serde(with = "Since::<14>")]
+    pub on_interruption: bool,
 }
 
 impl RestartPolicy {
+    /// The feature level of [`Self::on_interruption`].
+    pub const ON_INTERRUPTION_LEVEL: u32 = 14;
+
     /// The default delay under Compose. Docker restarts a container after 100 ms, but each restart
     /// here also writes to the managers' disks.
     pub const COMPOSE_DELAY: Span = Span::from_secs(1);
+
+    /// Whether a task runs again after an interruption, such as a reboot or a drain.
+    #[must_use]
+    pub fn restarts_interrupted(&self) -> bool {
+        self.condition != RestartCondition::None || self.on_interruption
+    }
+
+    /// Whether the condition replaces a task that ends with `status`. The caller counts the attempts.
+    #[must_use]
+    pub fn restarts_after(&self, status: &TaskStatus) -> bool {
+        let is_complete = status.state == TaskState::Complete;
+        match self.condition {
+            RestartCondition::Any => true,
+            RestartCondition::OnFailure => !is_complete,
+            RestartCondition::None => self.on_interruption && !is_complete && !status.is_final_exit,
+        }
+    }
 }
 
 impl Default for RestartPolicy {
@@ -503,6 +529,7 @@ impl Default for RestartPolicy {
             delay: Span::from_secs(5),
             max_attempts: 0,
             window: Span::ZERO,
+            on_interruption: false,
         }
     }
 }

@@ -37,6 +37,7 @@ volumes: {data: , uploads: , certificates: }
 secrets: {token: {external: true}}
 configs: {app: {file: ./app.conf}, proxy: {file: ./Caddyfile}}
 x-service: &service
+  restart: unless-stopped
   image: $registry/app
   environment: {EDIT: $edit}
   secrets: [token]

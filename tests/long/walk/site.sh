@@ -47,6 +47,7 @@ volumes:
 secrets: {token: {external: true}}
 configs: {app: {file: ./app.conf}}
 x-service: &service
+  restart: unless-stopped
   image: $registry/app:$1
   environment: {EDIT: $2}
   secrets: [token]

@@ -137,8 +137,23 @@ impl World {
                 && (full || !task.is_outdated(service))
                 && self.is_task_healthy(task)
         });
-        let good = good.count() as u64;
+        let good = good.count() as u64 + self.count_exited_slots(service, &eligible);
         good == desired || (host && good < desired && good == desired.min(eligible_count))
+    }
+
+    /// The slots that stay down because their program has exited by itself.
+    fn count_exited_slots(&self, service: &Service, eligible: &[NodeId]) -> u64 {
+        let tasks = || self.reference.store.tasks_of_service(service.id);
+        let is_global = service.spec.mode.is_global();
+        let exited = tasks().filter(|task| {
+            task.status.is_final_exit
+                && task.desired != TaskState::Remove
+                && !task.is_outdated(service)
+                && (!is_global || task.node.is_some_and(|node| eligible.contains(&node)))
+                && !tasks().any(|other| other.shares_slot(task) && other.is_active())
+        });
+        BTreeSet::from_iter(exited.map(|task| (task.slot, task.node.filter(|_| is_global)))).len()
+            as u64
     }
 
     /// Whether no container that is being stopped has its service's virtual IP. The address leads to

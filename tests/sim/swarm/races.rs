@@ -16,7 +16,7 @@ use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::machine::Machine;
 use super::volumes::{add_data, compose_labels, set_definition, volume_of};
-use super::workload::{spec, update};
+use super::workload::{restart_only_on_interruption, spec, update};
 use super::{Event, MachineEvent, Scenario, World, standbys};
 use crate::random::Stream;
 use crate::runner::{RunOptions, RunStats};
@@ -49,6 +49,7 @@ const RACES: &[Race] = &[
     (Cluster::ThreeManagers, World::follower_fails_during_the_demotion_of_the_leader),
     (Cluster::Volumes, World::leader_learns_late_of_a_publication),
     (Cluster::ThreeManagers, World::merge_while_a_container_stops),
+    (Cluster::ThreeManagers, World::only_an_interrupted_script_runs_again),
 ];
 
 /// The default number of seeds, which plays each race once.
@@ -341,6 +342,25 @@ impl World {
         self.step_until("the merge", |it| it.machines[host].has_session());
         self.scale_only_service(3);
         self.run_for(STEP_TIMEOUT);
+    }
+
+    /// A script without a restart policy loses its node, and then fails on another one. Neither the
+    /// return of the first node nor a power cut of all nodes runs it again.
+    fn only_an_interrupted_script_runs_again(&mut self) {
+        let starts = |it: &Self| it.machines.iter().map(|host| host.runtime.last_pid).sum::<u32>();
+        let mut script = spec("script", "exit-1-60000", Mode::Replicated { replicas: 1 }, 0);
+        restart_only_on_interruption(&mut script);
+        self.submit_service(script);
+        self.run_for(SETTLE_TIME);
+        self.crash(self.host_with_a_container(), true, Span::from_secs(100));
+        self.step_until("the exit of the replacement", |it| {
+            it.reference.store.tasks().any(|task| task.status.is_final_exit)
+        });
+        self.run_for(STEP_TIMEOUT);
+        let after_return = starts(self);
+        (0..3).for_each(|host| self.crash(host, true, SETTLE_TIME));
+        self.run_for(STEP_TIMEOUT);
+        assert_eq!([after_return, starts(self)], [2, 2], "invariant_a_final_exit_is_not_repeated");
     }
 }
 

@@ -155,6 +155,12 @@ impl SimRuntime {
             network: false,
             boot,
         });
+        let has_exited_by_itself =
+            matches!(&dir.container, Container::Exited(it) if !it.was_stopped && !it.lease_expired);
+        assert!(
+            !(has_exited_by_itself && record.task.spec.restart.on_interruption),
+            "invariant_a_final_exit_is_not_repeated: {id}"
+        );
         dir.record = record;
         if no_image {
             let err = "No such image: noimage".into();
@@ -203,7 +209,9 @@ impl SimRuntime {
             return None;
         }
         let cut_off = self.lease_expired.contains(&id);
-        let exit = Exit { code, oom: false, shim_lost: false, lease_expired: cut_off, at };
+        let was_stopped = self.signalled.contains(&id);
+        let exit =
+            Exit { code, oom: false, shim_lost: false, lease_expired: cut_off, was_stopped, at };
         dir.container = Container::Exited(exit.clone());
         Some(exit)
     }
@@ -252,8 +260,14 @@ impl SimRuntime {
             dir.container = match &dir.container {
                 Container::Exited(exit) => Container::Exited(exit.clone()),
                 Container::Running { .. } if graceful => {
-                    let exit =
-                        Exit { code: 143, oom: false, shim_lost: false, lease_expired: false, at };
+                    let exit = Exit {
+                        code: 143,
+                        oom: false,
+                        shim_lost: false,
+                        lease_expired: false,
+                        was_stopped: true,
+                        at,
+                    };
                     Container::Exited(exit)
                 }
                 Container::Running { .. } | Container::Created | Container::None => Container::None,

@@ -197,6 +197,12 @@ impl World {
         if self.random.one_in(Stream::ServiceSpecs, 3) {
             spec.task.on_disconnect = OnDisconnect::Stop;
         }
+        // The checks of rebalancing and of volumes expect that a crashed task is replaced.
+        let expects_restarts =
+            self.scenario.rebalance || self.scenario.volumes || self.scenario.moves;
+        if self.options.seed % 8 == 2 && !expects_restarts {
+            restart_only_on_interruption(&mut spec);
+        }
         self.choose_update_configs(&mut spec);
         Command::CreateService { spec: Box::new(spec.validate().unwrap()) }
     }
@@ -549,4 +555,10 @@ pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpe
             ..EndpointSpec::default()
         },
     }
+}
+
+/// Gives the spec the policy of a Compose service without `restart`.
+pub(super) const fn restart_only_on_interruption(spec: &mut ServiceSpec) {
+    spec.task.restart.condition = RestartCondition::None;
+    spec.task.restart.on_interruption = true;
 }

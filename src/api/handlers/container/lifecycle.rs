@@ -80,7 +80,7 @@ pub(in crate::handlers) fn stop(
     let task = find(api.engine.as_ref(), name_or_id)?.task;
     let would_restart = task.kind().is_compose()
         && task.desired == TaskState::Running
-        && task.spec.restart.condition != RestartCondition::None;
+        && task.spec.restart.restarts_interrupted();
     // Below the feature level, `compose stop -t` ends each of several replicas like this.
     let is_upgrading =
         || matches!(api.engine.view_if_quorum(), Ok(Some(view)) if !managed::has_level(&view));

@@ -39,7 +39,7 @@ pub(super) fn run(
     }
     let task = match task {
         Some(task) => task,
-        None if named.standing == ContainerStanding::Moved => {
+        None if named.standing == ContainerStanding::Superseded => {
             let cause = format!("{} has moved to another node", named.display_name());
             let remedy = "run the command there, or on a manager with a leader";
             return Err(ApiError::new(409, format!("{cause}: {remedy}")).about(&named.service_name));
@@ -65,7 +65,7 @@ pub(super) fn run(
 fn current_task<'a>(tasks: &'a [Arc<Task>], named: &Task) -> Option<&'a Task> {
     let own = tasks.iter().filter(|it| it.shares_slot(named) && it.is_lasting_service());
     let is_current =
-        |it: &&Arc<Task>| it.is_active() || (it.should_run() && it.may_start(it.status.state));
+        |it: &&Arc<Task>| it.is_active() || (it.should_run() && it.may_start(&it.status));
     own.filter(is_current).max_by_key(|it| (it.is_active(), it.meta.created)).map(AsRef::as_ref)
 }
 

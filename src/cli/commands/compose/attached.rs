@@ -23,8 +23,8 @@ use crate::deploy::apply::replacement;
 use crate::deploy::apply::stop;
 use crate::deploy::options::DeployOptions;
 use crate::deploy::select::{full_names, position};
+use crate::deploy::spec::key_of;
 use crate::deploy::spec::row_name;
-use crate::deploy::spec::{dependencies, key_of};
 use crate::deploy::wait::replicas;
 use crate::deploy::wait::snapshot::Snapshot;
 use crate::deploy::{cluster, deploy_observed};
@@ -40,7 +40,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The command ends after this many polls without a task. A successor may appear one poll late.
 const IDLE_POLLS: u32 = 3;
 
-/// How long a failing service is retried while only its dependencies run, which may be starting.
+/// How long the tasks of a service may fail to start before the command gives up.
 const RETRY_PERIOD: Duration = Duration::from_secs(15);
 
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -57,8 +57,6 @@ pub(super) struct Attached<'a> {
     names: Vec<String>,
     /// Those of the services whose logs are printed.
     logged: Vec<String>,
-    /// Those of the services that restart only because the file has no restart policy for them.
-    retried: Vec<String>,
     follower: Follower,
     /// The tasks from before the deploy. `None` before the first poll.
     earlier: Option<BTreeSet<String>>,
@@ -70,9 +68,8 @@ pub(super) struct Attached<'a> {
     errors: BTreeMap<String, String>,
     /// Since when the tasks of each service have failed without running.
     unstartable: BTreeMap<String, Instant>,
-    /// The retried services whose last exit was a failure.
-    failing: BTreeSet<String>,
-    first_failure: Option<Instant>,
+    /// The services without `restart` whose program has failed.
+    failed: BTreeSet<String>,
     /// The status of the container whose exit stops the others.
     abort_status: Option<u8>,
     /// The first status of the service of `--exit-code-from`.
@@ -92,19 +89,13 @@ impl<'a> Attached<'a> {
             full_names(stack, if args.attach_dependencies { &[] } else { &args.services });
         names
             .retain(|name| stack.services.iter().any(|it| it.spec.name == *name && !it.is_skipped));
-        let (mut logged, mut retried) = (Vec::new(), Vec::new());
+        let mut logged = Vec::new();
         for ((key, file), service) in project.root.entries_at("services").zip(&stack.services) {
             let (name, key) = (&service.spec.name, key.to_owned());
             let is_hidden = file.get("attach").is_some_and(|it| it.value == Value::Bool(false));
             let by_default = args.attach.is_empty() && names.contains(name) && !is_hidden;
             if (by_default || args.attach.contains(&key)) && !args.no_attach.contains(&key) {
                 logged.push(name.clone());
-            }
-            let policy = file.get("restart").or_else(|| file.get("deploy")?.get("restart_policy"));
-            if policy.is_none()
-                && service.spec.task_template.restart_policy.iter().any(|it| it.condition != "none")
-            {
-                retried.push(name.clone());
             }
         }
         let specs = stack.services.iter().map(|it| &it.spec).filter(|it| logged.contains(&it.name));
@@ -115,15 +106,13 @@ impl<'a> Attached<'a> {
             project: stack.name.clone(),
             names,
             logged,
-            retried,
             follower: Follower::new(style, None),
             earlier: None,
             ended: BTreeSet::new(),
             previous: Vec::new(),
             errors: BTreeMap::new(),
             unstartable: BTreeMap::new(),
-            failing: BTreeSet::new(),
-            first_failure: None,
+            failed: BTreeSet::new(),
             abort_status: None,
             selected_status: None,
             has_rejected_task: false,
@@ -134,12 +123,9 @@ impl<'a> Attached<'a> {
     pub(super) fn run(
         mut self,
         ctx: &mut Context,
-        mut stack: Stack,
+        stack: Stack,
         options: &DeployOptions,
     ) -> Result<(), CliError> {
-        if aborts(self.args) {
-            self.disable_retries(&ctx.client, &mut stack)?;
-        }
         let deployed = deploy_observed(ctx, stack, options, &mut |ctx| {
             self.poll(ctx)?;
             Ok(self.early_status().is_none())
@@ -158,12 +144,11 @@ impl<'a> Attached<'a> {
         }
         let unstarted =
             (!self.unstartable.is_empty()).then(|| self.undo_unstartable(ctx)).transpose()?;
-        let (status, failing) = (self.early_status(), Vec::from_iter(self.failing.clone()));
-        if status.is_some() || (deployed.is_ok() && !failing.is_empty()) {
+        let status = self.early_status();
+        if status.is_some() {
             let services = list(&ctx.client, &self.project, &self.names)?;
             stop::stop(ctx, &self.project, services.iter().collect(), self.args.timeout)?;
         }
-        self.retried.clear();
         self.poll(ctx)?;
         while self.is_printing {
             std::thread::sleep(POLL_INTERVAL / 4);
@@ -177,9 +162,7 @@ impl<'a> Attached<'a> {
                 Err(unstarted.unwrap_or_else(|| plain("a container could not be started")))
             }
             (_, Some(key), None) => Err(plain(format!("service {key} has ended without a status"))),
-            (None, ..) if !failing.is_empty() => {
-                Err(plain(format!("only failing services remained: {}", own_names(&failing))))
-            }
+            (None, ..) if !self.failed.is_empty() => Err(self.describe_failed()),
             _ => Ok(()),
         }
     }
@@ -188,24 +171,9 @@ impl<'a> Attached<'a> {
         self.abort_status.or(IS_INTERRUPTED.load(Ordering::Relaxed).then_some(INTERRUPTED))
     }
 
-    /// Keeps a failed program from running again before this command has stopped it. A running
-    /// service keeps its policy, because a change would restart it.
-    fn disable_retries(&mut self, client: &Client, stack: &mut Stack) -> Result<(), CliError> {
-        let (state, retried) =
-            (State::fetch(client, &self.project)?, std::mem::take(&mut self.retried));
-        for spec in stack.services.iter_mut().map(|it| &mut it.spec) {
-            let mut running = state.tasks.iter().filter(|it| it.verdict.has_process());
-            let current = running.find_map(|task| {
-                state.service_of(task).filter(|service| service.spec.name == spec.name)
-            });
-            let policy = current.and_then(|it| it.spec.task_template.restart_policy.as_ref());
-            if retried.contains(&spec.name) && policy.is_none_or(|it| it.condition == "none") {
-                "none".clone_into(
-                    &mut spec.task_template.restart_policy.get_or_insert_default().condition,
-                );
-            }
-        }
-        Ok(())
+    fn describe_failed(&self) -> CliError {
+        let names = Vec::from_iter(self.failed.iter().cloned());
+        plain(format!("these services have failed: {}", own_names(&names)))
     }
 
     /// A second interrupt kills the containers.
@@ -221,7 +189,7 @@ impl<'a> Attached<'a> {
         }))
     }
 
-    /// Reports the tasks that wait or have ended. Returns whether any is active, apart from retries.
+    /// Reports the tasks that wait or have ended. Returns whether any is active.
     fn poll(&mut self, ctx: &mut Context) -> Result<bool, CliError> {
         let mut state = State::fetch(&ctx.client, &self.project)?;
         if self.earlier.is_none() {
@@ -244,24 +212,14 @@ impl<'a> Attached<'a> {
             };
             self.report_obstacle(ctx, task, service)?;
             if task.has_ended() {
-                self.handle_exit(ctx, task, service)?;
+                self.handle_exit(task, service);
             }
         }
         let is_active = |service: &Service| {
-            let is_retry =
-                |state| state == RunState::Restarting && self.failing.contains(&service.spec.name);
-            replicas::of(service, &state.tasks)
-                .iter()
-                .any(|it| it.state != RunState::Exited && !is_retry(it.state))
+            self.names.contains(&service.spec.name)
+                && replicas::of(service, &state.tasks).iter().any(|it| it.state != RunState::Exited)
         };
-        let is_recent = self.first_failure.is_some_and(|it| it.elapsed() < RETRY_PERIOD);
-        let failing =
-            state.services.iter().filter(|it| is_recent && self.failing.contains(&it.spec.name));
-        let needed: Vec<_> =
-            failing.flat_map(|it| dependencies(&it.spec)).map(|it| it.service).collect();
-        let counts =
-            |it: &&Service| self.names.contains(&it.spec.name) || needed.contains(&it.spec.name);
-        let is_active = state.services.iter().filter(counts).any(is_active);
+        let is_active = state.services.iter().any(is_active);
         state.services.retain(|it| self.logged.contains(&it.spec.name));
         self.is_printing = self.follower.poll(&ctx.client, &state)?;
         Ok(is_active)
@@ -308,31 +266,21 @@ impl<'a> Attached<'a> {
         Ok(plain(Problem::join(lines, "\n")))
     }
 
-    fn handle_exit(
-        &mut self,
-        ctx: &mut Context,
-        task: &ObservedTask,
-        service: &Service,
-    ) -> Result<(), CliError> {
+    fn handle_exit(&mut self, task: &ObservedTask, service: &Service) {
         self.ended.insert(task.id.clone());
         let (name, key) = (&service.spec.name, key_of(&service.spec));
         let (status, args) = (task.exit_code().unwrap_or(1), self.args);
         self.has_rejected_task |= task.verdict == Verdict::Failed && task.exit_code().is_none();
+        let policy = service.spec.task_template.restart_policy.as_ref();
         if task.verdict != Verdict::Failed {
-            self.failing.remove(name);
-        } else if self.retried.contains(name) && self.failing.insert(name.clone()) {
-            self.first_failure.get_or_insert_with(Instant::now);
-            if task.exit_code().is_some() {
-                ctx.print_error(&format!(
-                    "Service {key} has failed, and is retried while other services run. To prevent \
-                     that, set restart: \"no\"."
-                ))?;
-            }
+            self.failed.remove(name);
+        } else if policy.is_some_and(|it| it.on_interruption) {
+            self.failed.insert(name.clone());
         }
         // The deploy itself shuts down the tasks that it replaces.
         let is_earlier = self.earlier.iter().any(|it| it.contains(&task.id));
         if task.verdict == Verdict::Stopped && self.abort_status.is_none() && is_earlier {
-            return Ok(());
+            return;
         }
         if args.exit_code_from.as_deref() == Some(key) {
             self.selected_status.get_or_insert(status);
@@ -349,7 +297,6 @@ impl<'a> Attached<'a> {
         if aborts {
             self.abort_status.get_or_insert(status);
         }
-        Ok(())
     }
 }
 

@@ -75,6 +75,7 @@ fn apply_to_task(template: &mut TaskSpec, args: &ServiceFlags) {
     {
         let restart = template.restart_policy.get_or_insert_default();
         set(&mut restart.condition, &args.restart_condition);
+        restart.on_interruption &= args.restart_condition.is_none();
         set_some(&mut restart.delay, &args.restart_delay);
         set_some(&mut restart.max_attempts, &args.restart_max_attempts);
         set_some(&mut restart.window, &args.restart_window);

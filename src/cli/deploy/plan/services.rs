@@ -16,6 +16,7 @@ use skep_model::error_code::ErrorCode;
 use skep_model::label;
 use skep_model::network::PREDEFINED;
 use skep_model::problem::Problem;
+use skep_model::service::RestartPolicy;
 
 use super::images::Images;
 use super::payloads::PayloadPlan;
@@ -161,6 +162,9 @@ impl Planner<'_> {
         diagnostics: &mut Diagnostics,
     ) -> Result<Option<ServicePlan>, CliError> {
         check_feature_level(&ctx.client, &desired.spec)?;
+        if self.cluster.feature_level < RestartPolicy::ON_INTERRUPTION_LEVEL {
+            use_older_restart_default(&mut desired.spec);
+        }
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
             refuse_one_off(&current.spec)?;
@@ -229,6 +233,15 @@ impl Planner<'_> {
             checksum,
             ..<_>::default()
         }))
+    }
+}
+
+/// Until an upgrade is finalized, only `on-failure` lets a service without `restart` survive a reboot.
+fn use_older_restart_default(spec: &mut ServiceSpec) {
+    if let Some(policy) = spec.task_template.restart_policy.as_mut().filter(|it| it.on_interruption)
+    {
+        policy.on_interruption = false;
+        "on-failure".clone_into(&mut policy.condition);
     }
 }
 

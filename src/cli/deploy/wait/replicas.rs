@@ -15,7 +15,10 @@ pub(crate) struct Replica<'a> {
 
 /// The service's replicas, in the order of their slots. `tasks` is sorted by age.
 pub(crate) fn of<'a>(service: &Service, tasks: &'a [ObservedTask]) -> Vec<Replica<'a>> {
-    let slots = by_slot(service, tasks.iter().filter(|it| it.desired_state != TaskState::Remove));
+    let is_listed = |it: &&ObservedTask| {
+        it.desired_state != TaskState::Remove && !(it.superseded && it.has_ended())
+    };
+    let slots = by_slot(service, tasks.iter().filter(is_listed));
     let replica = |tasks: Vec<&'a ObservedTask>| {
         let newest =
             |matches: fn(&ObservedTask) -> bool| tasks.iter().copied().rfind(|it| matches(it));

@@ -35,7 +35,6 @@ use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
 use skep_model::security::registry_auth::RegistryAuth;
 use skep_model::service::Mount;
-use skep_model::service::RestartCondition;
 use skep_os::clock::Clock;
 use skep_os::disk::layout::DataRoot;
 
@@ -152,8 +151,7 @@ impl ActionRunner {
         let Work { action, mut record, lease } = work;
         // For a task that must never run twice, persist the start before starting it.
         if matches!(action, Action::Start { .. })
-            && let Some(record) =
-                record.take_if(|it| it.task.spec.restart.condition == RestartCondition::None)
+            && let Some(record) = record.take_if(|it| !it.task.spec.restart.restarts_interrupted())
             && let Err(error) = self.update_record(task, *record)
         {
             return ActionResult::Finished(error.into());
@@ -584,6 +582,7 @@ pub(crate) const fn to_exit(record: &ExitRecord) -> Exit {
         oom: record.oom,
         shim_lost: record.shim_lost,
         lease_expired: record.lease_expired,
+        was_stopped: record.was_stopped,
         at: record.finished,
     }
 }

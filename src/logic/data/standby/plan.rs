@@ -90,7 +90,7 @@ impl Plan {
         let assigned = store.tasks_of_node(holder).map(AsRef::as_ref).filter(|it| it.is_assigned());
         let (users, others): (Vec<&Task>, Vec<&Task>) =
             assigned.partition(|it| uses(store.service(it.service).map(AsRef::as_ref), it, record));
-        let may_run = |it: &Task| !it.status.state.is_terminal() || it.may_start(it.status.state);
+        let may_run = |it: &Task| !it.status.state.is_terminal() || it.may_start(&it.status);
         // Until a task's addresses are free, a disconnected worker could restart it.
         let is_unfenced =
             |it: &Task| !it.stops_on_disconnect() && (may_run(it) || !it.addresses.is_empty());

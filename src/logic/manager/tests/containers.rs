@@ -4,7 +4,7 @@ use skep_base::id::TaskId;
 use skep_model::compose_labels::mark_recreated;
 use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
 use skep_model::node::Availability;
-use skep_model::service::{Mode, PublishMode, RestartCondition};
+use skep_model::service::{FailureAction, Mode, PublishMode, RestartCondition, UpdateOrder};
 use skep_model::task::{Task, TaskState, TaskStatus};
 
 use super::volume_moves::Swarm;
@@ -99,7 +99,7 @@ fn a_container_lasts_until_its_definition_or_node_changes() {
             assert_eq!(new.container_id() == old.id, lasts && level == LEVEL, "{name} at {level}");
             let standing = swarm.0.manager.store().task(old.id).unwrap().standing;
             assert_eq!(
-                standing == ContainerStanding::Moved,
+                standing == ContainerStanding::Superseded,
                 new.node != old.node && level == LEVEL,
                 "{name}"
             );
@@ -153,4 +153,26 @@ fn a_command_sees_an_exit_that_is_not_yet_in_the_log() {
 
     swarm.report_task(&task, TaskState::Complete);
     swarm.execute(create()).unwrap();
+}
+
+#[test]
+fn the_container_that_survives_a_start_first_rollback_is_started_again() {
+    let mut swarm = Swarm::with_project(LEVEL, ONE, RestartCondition::Any);
+    let survivor = swarm.settle_containers().remove(0);
+    swarm.0.update_service("web", |spec| {
+        let config = spec.update.get_or_insert_default();
+        (config.order, config.on_failure) = (UpdateOrder::StartFirst, FailureAction::Rollback);
+        "broken".clone_into(&mut spec.task.container.image);
+    });
+    for state in [TaskState::Starting, TaskState::Failed] {
+        let new = swarm.0.tasks("web").into_iter().find(|it| it.id != survivor.id).unwrap();
+        swarm.report_task(&new, state);
+        swarm.0.advance(1);
+    }
+    assert_eq!(swarm.settle_containers()[0].id, survivor.id);
+
+    swarm.0.update_service("web", |spec| spec.stopped = true);
+    assert_eq!(swarm.settle_containers(), []);
+    swarm.0.update_service("web", |spec| spec.stopped = false);
+    assert_eq!(swarm.settle_containers()[0].container_id(), survivor.container_id());
 }

@@ -25,6 +25,7 @@ mod delivery;
 mod disk_full;
 mod disk_full_cluster;
 mod feature_level;
+mod final_exit;
 mod floating_ip;
 mod local_data;
 mod mesh;

@@ -758,7 +758,7 @@ fn level_11_messages() {
     golden.add_command(replica_command());
     let task = Task {
         container: Some(id),
-        standing: ContainerStanding::Moved,
+        standing: ContainerStanding::Superseded,
         is_sole_replica: true,
         ..sample::task()
     };
@@ -808,6 +808,19 @@ fn data_guards_need_level_14() {
     let entry = sample::entry(vec![Object::Service(Box::new(service)); 2]);
     golden.add("data-guards", &entry, codec::encode_entry, codec::decode_entry);
     expect_file!["../../../../tests/data/wire/data-guards-level-14.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_14_restart_policy() {
+    let mut golden = Golden::new(14);
+    let mut task = sample::task();
+    task.spec.restart.condition = skep_model::service::RestartCondition::None;
+    task.spec.restart.on_interruption = true;
+    let mut exited = task.clone();
+    exited.status.is_final_exit = true;
+    let entry = sample::entry([task, exited].map(|it| Object::Task(Box::new(it))).into());
+    golden.add("final_exit", &entry, codec::encode_entry, codec::decode_entry);
+    expect_file!["../../../../tests/data/wire/restart-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]

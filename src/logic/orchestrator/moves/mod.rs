@@ -24,7 +24,7 @@ pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
     let slots = tx.slots();
     for (key, ids) in &slots.occupied {
         let must_stop = |task: &Task| {
-            let may_run = task.is_active() || task.may_start(task.status.state);
+            let may_run = task.is_active() || task.may_start(&task.status);
             may_run && (is_on_source(tx, task, Phase::blocks_tasks) || standby::must_stop(tx, task))
         };
         let stopped: Vec<_> =

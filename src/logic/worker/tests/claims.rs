@@ -232,8 +232,14 @@ fn a_writer_is_recorded_as_stopped_during_its_grace_period() {
         let now = after(STOP_GRACE);
         assert!(matches!(action(worker, now, Input::Tick), Some((Action::Kill, None))));
         assert!(action(worker, now, finished(Outcome::Signalled)).is_none());
-        let exit =
-            Exit { code: 137, oom: false, shim_lost: false, lease_expired: false, at: Wall(2) };
+        let exit = Exit {
+            code: 137,
+            oom: false,
+            shim_lost: false,
+            lease_expired: false,
+            was_stopped: false,
+            at: Wall(2),
+        };
         let record = action(worker, now, Input::Exited { task: task.id, exit });
         assert!(matches!(record, Some((Action::Clean, Some([Shutdown, Shutdown])))), "{record:?}");
     }

@@ -100,7 +100,14 @@ impl World {
         // A container that is created but not started can be killed too.
         if matches!(dir.container, Container::Created | Container::Running) {
             (dir.container, dir.exit_code) = (Container::Exited, code);
-            let exit = Exit { code, oom: false, shim_lost: false, lease_expired: false, at };
+            let exit = Exit {
+                code,
+                oom: false,
+                shim_lost: false,
+                lease_expired: false,
+                was_stopped: false,
+                at,
+            };
             self.probes.remove(&id);
             self.step(Input::Exited { task: id, exit });
         }
@@ -152,6 +159,7 @@ impl World {
                 oom: false,
                 shim_lost: false,
                 lease_expired: false,
+                was_stopped: false,
                 at,
             };
             let container = match dir.container {

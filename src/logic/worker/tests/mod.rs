@@ -9,7 +9,7 @@
 //!
 //! ```text
 //! assign T desired=ready port=80 hostport=8080 link=eth0 open=1 net=9 grace=3 env=K=V state=orphaned slot=2 volume=NAME
-//!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-failure|any delay=5 attempts=3 window=60
+//!          health=INTERVAL,TIMEOUT,RETRIES[,START PERIOD] leased=1 restart=none|on-interruption|on-failure|any delay=5 attempts=3 window=60
 //!          bind=PATH claims=PATH unhealthy=keep failover=SECONDS
 //! decided T key=value…          the same, but not yet sent to the worker
 //! all [T…]                     sends a complete assignment set (default: all tasks)
@@ -18,12 +18,12 @@
 //! lost                         | heartbeat [alone]
 //! did T prepared|started|clients|no-clients|signalled|cleaned|removed|persisted|late
 //! failed T text                | temporary T text | nostart T text (while it is prepared)
-//! exited T CODE [oom|lost|cut]  | applied N [PORT text]
+//! exited T CODE [oom|lost|cut|stopped]  | applied N [PORT text]
 //! probed T CODE [text]|late|notrun
 //! mesh T PORT NODE | unmesh T   adds or removes a mesh record (the local node is 7)
 //! links NAME=ADDRESS NAME=…     sets the host's interfaces
 //! advance SECONDS              | deadline | shims (how long they let leased tasks run)
-//! restart T=none|created|running|exited:CODE[:cut] [rebooted]   restarts from the records
+//! restart T=none|created|running|exited:CODE[:cut|stopped] [rebooted]   restarts from the records
 //! ```
 
 mod claims;
@@ -356,8 +356,15 @@ impl Harness {
 
     fn exit(&self, code: &str, detail: &str) -> Exit {
         let (oom, shim_lost) = (detail == "oom", detail == "lost");
-        let lease_expired = detail == "cut";
-        Exit { code: code.parse().unwrap(), oom, shim_lost, lease_expired, at: self.now().wall }
+        let (lease_expired, was_stopped) = (detail == "cut", detail == "stopped");
+        Exit {
+            code: code.parse().unwrap(),
+            oom,
+            shim_lost,
+            lease_expired,
+            was_stopped,
+            at: self.now().wall,
+        }
     }
 
     fn complete_action(&mut self, task: TaskId, text: &str) {
@@ -537,7 +544,7 @@ macro_rules! scripts {
 }
 
 scripts! {
-    adopt, backoff, chain, cutoff, exits, fencing, health, health_found, health_kept, lease, life, mesh, mounts, offline, once, policy, ports, removed, replaced,
+    adopt, backoff, chain, cutoff, exits, fencing, health, health_found, health_kept, lease, life, mesh, mounts, offline, on_interruption, once, policy, ports, removed, replaced,
     retries, draining, standby_lease, stop, writers, writers_of_binds
 }
 

@@ -106,8 +106,9 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
                 task.set_standby_lease(Some(Lease::for_failover(&task.spec, delay)));
             }
             "restart" => {
+                task.spec.restart.on_interruption = value == "on-interruption";
                 task.spec.restart.condition = match value {
-                    "none" => RestartCondition::None,
+                    "none" | "on-interruption" => RestartCondition::None,
                     "on-failure" => RestartCondition::OnFailure,
                     _ => RestartCondition::Any,
                 };
