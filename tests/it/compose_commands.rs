@@ -221,10 +221,13 @@ fn a_changed_definition_gets_a_new_container_for_its_hooks_and_copies() {
 }
 
 #[test]
-fn attached_up_retries_a_service_while_its_dependency_starts() {
+fn attached_up_retries_a_service_only_with_a_restart_policy() {
     let node = Node::swarm();
     let web = "command: sh -c 'rm /tried || ! touch /tried', depends_on: [db]";
     let project = Project::new(&node, &format!("\n  db: *box\n  web: {{<<: *box, {web}}}"));
+    assert!(!project.exits(1, "up web").out.contains("web-1 exited with code 0"));
+    project.ok("down");
+    project.write(&format!("\n  db: *box\n  web: {{<<: *box, restart: on-failure, {web}}}"));
     assert!(project.ok("up web").contains("web-1 exited with code 0"));
 }
 

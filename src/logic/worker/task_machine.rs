@@ -47,8 +47,11 @@ const ERR_STANDBY_LEASE_EXPIRED: &str =
 const ERR_SHIM_LOST: &str = "shim lost: the container's shim process died, so skep stopped the \
                              container (exit code unknown)";
 
-/// The exit codes of a program that SIGKILL or SIGTERM has ended.
-const SHUTDOWN_EXIT_CODES: [i32; 2] = [137, 143];
+/// The exit code of a program that SIGKILL has ended.
+const KILLED: i32 = 137;
+
+/// The exit code of a program that SIGTERM has ended.
+const TERMINATED: i32 = 143;
 
 /// What exists of a task on the host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -340,8 +343,12 @@ impl TaskMachine {
         let was_killed_with_host = self.exited_by_reboot
             && self.started_at.is_none()
             && !exit.oom
-            && SHUTDOWN_EXIT_CODES.contains(&exit.code);
+            && matches!(exit.code, KILLED | TERMINATED);
+        // The kernel kills a sidecar when the owner of its PID namespace stops.
+        let joins_pid_namespace = self.task.spec.sharing().pid.joined().is_some();
+        let was_killed_with_owner = joins_pid_namespace && !exit.oom && exit.code == KILLED;
         self.task.spec.restart.on_interruption
+            && !was_killed_with_owner
             && self.task.should_run()
             && !was_interrupted
             && !was_killed_with_host

@@ -125,9 +125,11 @@ fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
     let container: ContainerInspect =
         ctx.client.get(&container_path(name, "json")).unwrap_or_default();
     let labels = &container.config.labels;
+    // A node takes SIGKILL in a joined PID namespace for the end of that namespace.
+    let joins_pid_namespace = !matches!(container.host_config.pid_mode.as_str(), "" | "host");
     let would_restart = ServiceKind::of(labels).is_compose()
         && container.state.running
-        && container.host_config.restart_policy.name != "no";
+        && (container.host_config.restart_policy.name != "no" || joins_pid_namespace);
     let action = if would_restart { "stop?signal=KILL" } else { "kill" };
     ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
     let has_ports =
