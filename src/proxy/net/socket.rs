@@ -1,6 +1,6 @@
 //! Non-blocking socket helpers for the proxy.
 //!
-//! Accepted sockets inherit their listener's options, so a new client costs only the `accept` call.
+//! Accepted sockets inherit their listener's options. The only exception is [`reset_on_close`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::ops::RangeInclusive;
@@ -284,9 +284,23 @@ fn bind_transparent_ephemeral(fd: BorrowedFd<'_>, address: Ipv4Addr) -> nix::Res
 
 /// Closes a connection so that the peer sees a reset.
 pub(crate) fn reset(fd: OwnedFd) {
-    let linger = libc::linger { l_onoff: 1, l_linger: 0 };
-    let result = setsockopt(&fd, sockopt::Linger, &linger);
+    reset_on_close(fd.as_fd());
+}
+
+/// Sets a zero linger time, so that the peer sees a reset when the socket closes. The kernel also
+/// applies that setting when the proxy is killed.
+///
+/// Accepted sockets must not inherit this setting from their listener. A rollback hands the listener
+/// to a proxy that never clears the setting, and that proxy would reset every connection.
+pub(crate) fn reset_on_close(fd: BorrowedFd<'_>) {
+    let result = setsockopt(&fd, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 });
     log_err!(debug, result, "cannot set SO_LINGER to reset a connection");
+}
+
+/// Undoes [`reset_on_close`]. The kernel then delivers the queued data after the socket has closed.
+pub(crate) fn flush_on_close(fd: BorrowedFd<'_>) {
+    let result = setsockopt(&fd, sockopt::Linger, &libc::linger { l_onoff: 0, l_linger: 0 });
+    log_err!(debug, result, "cannot clear SO_LINGER to close a connection in order");
 }
 
 /// Bytes that the peer has not yet acknowledged.

@@ -53,6 +53,7 @@ impl Tcp {
             return socket::reset(client);
         }
         self.port_probes.on_client(cx, port);
+        socket::reset_on_close(client.as_fd());
         let mut flow = Flow::new(Target::Port(port), Some(client));
         flow.local_task = local_task;
         self.start(cx, tunnels, flow);
@@ -99,6 +100,7 @@ impl Tcp {
         endpoints: Endpoints,
         client: OwnedFd,
     ) {
+        socket::reset_on_close(client.as_fd());
         if let Some(key) = self.held_syns.complete(endpoints)
             && let Some(flow) = self.flows.get_mut(key)
         {

@@ -100,11 +100,15 @@ impl Tcp {
         let client = preserves_source.then(|| original_client(flow, tunnels)).flatten();
         let source = client.and_then(|client| cx.source_address(flow.target, client.ip(), task));
         let server = match (&flow.udp_client, flow.target, client.filter(|_| source.is_some())) {
-            (None, ..) => socket::dial(task, source).inspect_err(|errno| {
-                if *errno == Errno::EADDRNOTAVAIL {
-                    cx.report_limit(Limit::SourcePorts(task));
-                }
-            })?,
+            (None, ..) => {
+                let server = socket::dial(task, source).inspect_err(|errno| {
+                    if *errno == Errno::EADDRNOTAVAIL {
+                        cx.report_limit(Limit::SourcePorts(task));
+                    }
+                })?;
+                socket::reset_on_close(server.as_fd());
+                server
+            }
             (Some(_), Target::Address { .. }, Some(SocketAddr::V4(client))) => {
                 let (socket, flow_end) = socket::datagram_pair()?;
                 let target = flow.target;
@@ -364,9 +368,8 @@ fn close_failed(cx: &mut Context, tunnels: &mut Tunnels, target: Target, dial: D
 }
 
 fn close(cx: &Context, tunnels: &mut Tunnels, dial: Dial) {
-    if let Some(server) = dial.server {
-        socket::reset(server);
-    }
+    // Closing the socket resets its connection.
+    drop(dial.server);
     if let Some(stream) = dial.stream {
         tunnels.close_stream(cx, stream);
     }

@@ -3,6 +3,10 @@
 //! Half-close and reset propagate both ways and in order: if one side fails, the other receives the
 //! remaining data before its reset. A full buffer on one side stops reads on the other. There is no
 //! idle timeout; keepalive detects dead peers.
+//!
+//! A receiver must never take a cut transfer for a complete one, even if the proxy is killed. Each
+//! socket of a flow therefore has a zero linger time until all data for its peer is queued. This
+//! costs two system calls for each socket.
 
 use std::os::fd::{AsFd, AsRawFd};
 
@@ -99,6 +103,9 @@ impl Tcp {
                 let finished = flow.pump(from.other()).eof_sent;
                 if flow.pump(from).dead && !finished {
                     return self.fail(cx, tunnels, key, from);
+                }
+                if let Some(sink) = flow.socket(from.other()) {
+                    socket::flush_on_close(sink.as_fd());
                 }
                 // A finished flow's socket is about to be closed, but a stream needs an explicit
                 // FIN.

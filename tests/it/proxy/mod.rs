@@ -2,6 +2,7 @@
 //! namespace.
 
 mod control;
+mod cuts;
 mod relay;
 mod tcp;
 mod tunnel;

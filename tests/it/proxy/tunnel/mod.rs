@@ -2,6 +2,7 @@
 //! network namespace on a shared bridge.
 
 mod changes;
+mod cuts;
 mod datagrams;
 mod hostile;
 mod outages;
