@@ -12,7 +12,7 @@
 # scheduled jobs, --wireguard the kill switch, --systemd tests/systemd.sh on cgroup v2, and --docker skep beside
 # Docker, in both installation orders and after a reboot. --hint runs the tests of the write hint from the static
 # unit test binary that $UNIT_TESTS names. --connections runs tests/bench/connections.sh with $COUNT connections,
-# for the cases in $CASES (default: default,client).
+# for the cases in $CASES (default: default,gateway).
 #
 # Takes about 2 GB below target/vm. The processor is emulated; where KVM works, VM_ACCEL=kvm VM_CPU=host makes the
 # boots quicker. The binary is $SKEP_BIN, or that of

@@ -116,6 +116,25 @@ impl Task {
         }
     }
 
+    /// Whether the task is confined to its internal networks.
+    ///
+    /// A confined task with an ingress port has an address on `ingress`, because the mesh records of
+    /// the port need one. Its node does not configure that address, which would give outbound access.
+    pub fn is_internal_only(&self, is_internal: impl Fn(NetworkId) -> bool) -> bool {
+        if self.spec.container.options.restrict_egress {
+            self.spec.has_only_internal_networks(is_internal)
+        } else {
+            self.addresses.iter().all(|address| is_internal(address.network))
+        }
+    }
+
+    /// Whether the task gets a default route even if it [is confined](Self::is_internal_only). It
+    /// needs that route to respond to the clients of its published ports.
+    #[must_use]
+    pub const fn needs_route_to_clients(&self) -> bool {
+        self.spec.container.options.restrict_egress && !self.ports.is_empty()
+    }
+
     /// Whether its container runs, healthy or not.
     #[must_use]
     pub const fn has_running_container(&self) -> bool {
@@ -229,10 +248,11 @@ impl Task {
     }
 
     /// Whether its container has the service's current definition. A container that begins to share
-    /// its network restarts, but keeps its files.
+    /// its network or to restrict egress restarts, but keeps its files.
     #[must_use]
     pub fn has_container_of(&self, service: &Service) -> bool {
-        self.spec.container.unshared().is_equivalent(&service.spec.task.container.unshared())
+        let desired = service.spec.task.container.without_namespace_settings();
+        self.spec.container.without_namespace_settings().is_equivalent(&desired)
             && self.has_environment_of(service)
     }
 

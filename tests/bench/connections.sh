@@ -6,7 +6,7 @@
 #   usage: sudo tests/bench/connections.sh [CASE…]     (SKEP=path skips the release build)
 # Each case has new nodes. The default is both:
 #   default   a published port with default settings
-#   client    a published port with source=client, as `compose up` sets it
+#   gateway   a published port with source=gateway
 # A proxy needs two descriptors for each connection. If `ulimit -Hn` is too low for that, lower COUNT, or
 # run the benchmark in a VM with `tests/vm.sh --connections`.
 set -euo pipefail
@@ -84,8 +84,8 @@ measure_connections() {
 
 # usage: check_source_address CASE
 check_source_address() {
-  local sources expected='169.254.*'
-  [ "$1" != client ] || expected=$CLIENT_ADDRESS
+  local sources expected=$CLIENT_ADDRESS
+  [ "$1" != gateway ] || expected='169.254.*'
   ask_client sources sources
   # shellcheck disable=SC2053 # The right side is a pattern.
   [[ $sources == $expected ]] || die "$1: the task saw the client as $sources, not as $expected"
@@ -115,7 +115,7 @@ check_limit_warning() {
 # usage: run_case CASE
 run_case() {
   local publish=published=$PORT,target=80 held working error client_pid input
-  [ "$1" != client ] || publish+=,source=client
+  [ "$1" != gateway ] || publish+=,source=gateway
   start_nodes 2
   swarm_init worker
   on_switch ip address add $CLIENT_ADDRESS/24 dev br0
@@ -135,8 +135,8 @@ run_case() {
   stop_nodes
 }
 
-[ $# != 0 ] || set -- default client
-for name; do [[ $name = @(default|client) ]] || die "unknown case '$name': use default or client"; done
+[ $# != 0 ] || set -- default gateway
+for name; do [[ $name = @(default|gateway) ]] || die "unknown case '$name': use default or gateway"; done
 [[ $count =~ ^[1-9][0-9]*$ ]] || die "COUNT must be a positive number, not '$count'"
 ((descriptor_limit >= $(descriptors_for "$count"))) ||
   not_run "$count connections need $(descriptors_for "$count") descriptors, and the hard limit is $descriptor_limit:" \

@@ -18,15 +18,15 @@ use crate::node::{Node, WAIT_TIMEOUT, pause, run_checked};
 const TARGET: u16 = 7000;
 const WILDCARD: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 
-const ALL_MODES: &[&str] = &["mode=ingress", "source=client", "mode=host"];
+const ALL_MODES: &[&str] = &["source=gateway", "mode=ingress", "mode=host"];
 
-/// Name, networks and publish options. The task of `closed` has internal addresses only.
+/// Name, networks and publish options. The last two tasks have internal addresses only.
 const SERVICES: [(&str, &[&str], &[&str]); 5] = [
     ("none", &[], ALL_MODES),
     ("one", &["front"], ALL_MODES),
     ("two", &["front", "back"], ALL_MODES),
     ("internal", &["inner1"], ALL_MODES),
-    ("closed", &["inner1", "inner2"], &["mode=host"]),
+    ("closed", &["inner1", "inner2"], ALL_MODES),
 ];
 
 fn published(service: usize, mode: usize) -> u16 {

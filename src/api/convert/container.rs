@@ -6,13 +6,16 @@ use skep_model::service::{
     RestartPolicy, TaskSpec,
 };
 
-use super::{container_options, int, nanos, node, payload};
+use super::{container_options, egress, int, nanos, node, payload};
 
 #[must_use]
 pub(crate) fn task_spec(spec: &TaskSpec) -> task_json::TaskSpec {
     task_json::TaskSpec {
         force_update: spec.force_update,
-        container_spec: Some(container(&spec.container)),
+        container_spec: Some(json::ContainerSpec {
+            allow_link_local: egress::allow_link_local(spec),
+            ..container(&spec.container)
+        }),
         resources: Some(resources(&spec.resources)),
         restart_policy: Some(restart(&spec.restart)),
         placement: Some(placement(&spec.placement)),

@@ -48,6 +48,8 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         keep_unhealthy: spec.keep_unhealthy,
         await_attach: spec.await_attach,
         console_size: spec.console_size[..].try_into().ok(),
+        // `egress` decides this, because the default depends on the cluster.
+        restrict_egress: false,
         sharing: Sharing {
             network: Share::parse(&spec.network_mode).ok_or_else(|| {
                 invalid(format!(
@@ -208,7 +210,11 @@ mod tests {
         for network in ["none", "bridge"] {
             let spec = parse(request(all_options(), &[network], &[])).unwrap();
             let output = json!(container::task_spec(&spec.task));
-            assert_eq!(output["ContainerSpec"], all_options());
+            let mut expected = all_options();
+            if network == "bridge" {
+                expected["AllowLinkLocal"] = json!(true);
+            }
+            assert_eq!(output["ContainerSpec"], expected);
             assert_eq!(output["Networks"], json!([{"Target": network}]));
         }
     }

@@ -202,9 +202,9 @@ fn endpoint(spec: &ServiceSpec) -> json::EndpointSpec {
 #[must_use]
 pub(crate) fn port(port: &Port) -> json::PortConfig {
     let (source, proxy_protocol) = match port.source {
-        default if default == Source::default_for(port.mode) => ("", ""),
+        Source::Client => ("", ""),
+        // The value is explicit, so a client that writes the spec back keeps it.
         Source::Gateway => ("gateway", ""),
-        Source::Client => ("client", ""),
         Source::ProxyV1 => ("", "v1"),
         Source::ProxyV2 => ("", "v2"),
     };

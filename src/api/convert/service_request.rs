@@ -13,7 +13,7 @@ use skep_model::spec_check::ValidSpec;
 use super::node::LOG_DRIVERS;
 use super::service_spec;
 use super::validate::invalid;
-use super::{as_written, service, unenforced};
+use super::{as_written, egress, service, unenforced};
 use crate::errors::ApiError;
 
 /// The options of the supported log drivers that have an effect.
@@ -30,6 +30,8 @@ pub fn parse(
 ) -> Result<ValidSpec, ApiError> {
     let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
     unenforced::check(&written, view)?;
+    let container = written.task_template.container_spec.as_ref();
+    egress::apply(&mut spec, container.and_then(|it| it.allow_link_local), view, warnings)?;
     spec.data_guards = super::data_guards::choose(&written, &spec, view);
     let normalised = service::normalised_spec(&spec);
     let is_legacy = written.task_template.networks.is_empty() && !written.networks.is_empty();

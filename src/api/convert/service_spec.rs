@@ -233,17 +233,16 @@ fn port(port: json::PortConfig) -> Result<Port, ApiError> {
             ),
         },
         interface: port.interface,
-        source: source(mode, &port.source, &port.proxy_protocol)?,
+        source: source(&port.source, &port.proxy_protocol)?,
     })
 }
 
-/// Parses which source address tasks see. A host-mode port defaults to the client's address, as in
-/// Docker.
-fn source(mode: PublishMode, source: &str, proxy_protocol: &str) -> Result<Source, ApiError> {
+/// Parses which source address tasks see. This function decides the default for all clients: tasks
+/// see the client's address, because the gateway's address would make every visitor look local.
+fn source(source: &str, proxy_protocol: &str) -> Result<Source, ApiError> {
     Ok(match (source, proxy_protocol) {
-        ("", "") => Source::default_for(mode),
+        ("" | "client", "") => Source::Client,
         ("gateway", "") => Source::Gateway,
-        ("client", "") => Source::Client,
         ("" | "gateway", "v1") => Source::ProxyV1,
         ("" | "gateway", "v2") => Source::ProxyV2,
         ("client", _) => {

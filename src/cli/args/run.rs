@@ -51,6 +51,9 @@ pub struct ContainerFlags {
     /// add a line to /etc/hosts, as HOST:ADDRESS
     #[argh(option, arg_name = "list")]
     pub add_host: Vec<String>,
+    /// let the container reach link-local addresses, such as a cloud's metadata service
+    #[argh(switch)]
+    pub allow_link_local: bool,
     /// add a Linux capability
     #[argh(option, arg_name = "list")]
     pub cap_add: Vec<String>,

@@ -27,6 +27,9 @@ pub struct RunFlags {
     /// [update: (relative weight, 0 for the default)]
     #[argh(option, arg_name = "int", from_str_fn(value::int))]
     pub cpu_shares: Option<i64>,
+    /// let the containers reach link-local addresses, such as a cloud's metadata service
+    #[argh(option, arg_name = "bool", from_str_fn(value::boolean))]
+    pub allow_link_local: Option<bool>,
 }
 
 impl RunFlags {
@@ -37,6 +40,7 @@ impl RunFlags {
         spec.ipc_mode = self.ipc.as_ref().unwrap_or(&spec.ipc_mode).clone();
         spec.shm_size = self.shm_size.unwrap_or(spec.shm_size);
         spec.cpu_shares = self.cpu_shares.unwrap_or(spec.cpu_shares);
+        spec.allow_link_local = self.allow_link_local.or(spec.allow_link_local);
     }
 }
 
@@ -49,6 +53,7 @@ pub(crate) fn pretty(out: &mut String, spec: &ContainerSpec) -> fmt::Result {
         ("SecurityOpt", security.join(", ")),
         ("NetworkMode", spec.network_mode.clone()),
         ("KillSwitch", when(spec.kill_switch, "true".to_owned())),
+        ("AllowLinkLocal", when(spec.allow_link_local == Some(true), "true".to_owned())),
         ("PidMode", spec.pid_mode.clone()),
         ("IpcMode", spec.ipc_mode.clone()),
         ("ShmSize", when(spec.shm_size > 0, bytes_size(spec.shm_size.unsigned_abs()))),

@@ -9,6 +9,7 @@ use skep_model::engine::swarm::Swarm;
 use skep_model::engine::volume::{DataStatus, EXPORT_SIZES_HEADER, FreeSpace};
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
+use skep_model::service::RESTRICT_EGRESS_LEVEL;
 
 use super::nodes::{NodeClient, request_all};
 use super::{Client, Payload, encode};
@@ -145,6 +146,15 @@ pub(crate) fn check_feature_level(client: &Client, spec: &ServiceSpec) -> Result
         return Err(plain(
             Problem::new(format!(
                 "schedules, sidecars and fixed addresses need feature level {LEVEL}"
+            ))
+            .run("upgrade the nodes, then run", "skep upgrade --finalize"),
+        ));
+    }
+    let blocks_link_local = task.container_spec.iter().any(|it| it.allow_link_local == Some(false));
+    if blocks_link_local && feature_level(client)? < RESTRICT_EGRESS_LEVEL {
+        return Err(plain(
+            Problem::new(format!(
+                "blocking link-local addresses needs feature level {RESTRICT_EGRESS_LEVEL}"
             ))
             .run("upgrade the nodes, then run", "skep upgrade --finalize"),
         ));

@@ -1,6 +1,6 @@
 //! Parses `--publish`: the short syntax `[[IP:]PUBLISHED:]TARGET[/PROTOCOL]` with ranges, the long
 //! syntax `target=,published=,protocol=,mode=,host_ip=`, and skep's extensions `interface=`,
-//! `source=client` and `proxy-protocol=v1|v2`.
+//! `source=client|gateway` and `proxy-protocol=v1|v2`.
 
 use std::net::IpAddr;
 
@@ -89,9 +89,8 @@ fn parse_long(text: &str) -> Result<PortConfig, String> {
     if port.source == "client" && !port.proxy_protocol.is_empty() {
         return Err("source=client and proxy-protocol are mutually exclusive".to_owned());
     }
-    // Omit the default, as the daemon does when it reports the service.
-    let default_source = if port.publish_mode == "host" { "client" } else { "gateway" };
-    if port.source == default_source || !port.proxy_protocol.is_empty() {
+    // A PROXY header implies the gateway as the source, so the daemon does not report a source.
+    if !port.proxy_protocol.is_empty() {
         port.source.clear();
     }
     if !port.interface.is_empty() && !port.host_ip.is_empty() {
@@ -243,8 +242,8 @@ mod tests {
     fn parses_source_proxy_protocol_and_interface() {
         let port = |text: &str| parse(&format!("target=80,{text}")).map(|ports| ports[0].clone());
         assert_eq!(port("source=client").unwrap().source, "client");
-        assert_eq!(port("source=gateway").unwrap().source, "");
-        assert_eq!(port("mode=host,source=client").unwrap().source, "");
+        assert_eq!(port("source=gateway").unwrap().source, "gateway");
+        assert_eq!(port("mode=host").unwrap().source, "");
         assert_eq!(port("mode=host,source=gateway").unwrap().source, "gateway");
         assert_eq!(port("source=gateway,proxy-protocol=v1").unwrap().source, "");
         assert_eq!(port("proxy-protocol=V2").unwrap().proxy_protocol, "v2");

@@ -3,7 +3,6 @@
 use skep_base::api_access::ApiAccess;
 use skep_base::api_access::ApiView;
 use skep_model::dependency::Dependency;
-use skep_model::engine::service::PortConfig;
 use skep_model::label;
 use skep_model::service::RestartPolicy;
 
@@ -41,10 +40,6 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
 
     let restart = spec.task_template.restart_policy.get_or_insert_default();
     restart.delay.get_or_insert(RestartPolicy::COMPOSE_DELAY.as_nanos().cast_signed());
-    let ports = &mut spec.endpoint_spec.get_or_insert_default().ports;
-    for port in ports.iter_mut().filter(|port| has_default_source(port)) {
-        "client".clone_into(&mut port.source);
-    }
 }
 
 /// Adds the label with which `container_name` resolves after a `stack deploy`.
@@ -54,26 +49,20 @@ pub(super) fn apply_swarm(field: &Field<'_>, service: &mut Service) {
     }
 }
 
-fn has_default_source(port: &PortConfig) -> bool {
-    port.publish_mode == "ingress" && port.source.is_empty() && port.proxy_protocol.is_empty()
-}
-
 /// A file counts as written for Docker Compose if its `deploy` sections only set resources.
-pub(super) fn warning(scope: &Scope<'_>, services: &[Service]) -> Option<String> {
+pub(super) fn warning(scope: &Scope<'_>) -> Option<String> {
     let nodes = || scope.project.root.entries_at("services").map(|(_, service)| service);
     let is_for_swarm =
         |service: &Node| service.entries_at("deploy").any(|(key, _)| key != "resources");
     if scope.defaults == Defaults::Compose || nodes().any(is_for_swarm) {
         return None;
     }
-    let mut ports = services.iter().flat_map(|it| &it.spec.endpoint_spec).flat_map(|it| &it.ports);
     let has_default_check = |service: &Node| {
         service.get("healthcheck").is_some_and(|check| check.get("disable").is_none())
             && service.entries_at("x-skep").all(|(key, _)| key != "on_unhealthy")
     };
     let has_default_restart = |it: &Node| it.get("deploy").is_some() && it.get("restart").is_none();
     let effects = [
-        (ports.any(has_default_source), "servers see a local address instead of their client's"),
         (nodes().any(has_default_check), "a failing health check ends its task"),
         (nodes().any(has_default_restart), "a service with a deploy section always restarts"),
     ];

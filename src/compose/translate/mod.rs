@@ -148,7 +148,7 @@ pub fn translate(project: &Project, files: &dyn Files, defaults: Defaults) -> (S
         name: name.clone(),
         revision: revision(&root),
         defaults,
-        defaults_warning: defaults::warning(&scope, &services),
+        defaults_warning: defaults::warning(&scope),
         inactive: project.inactive.keys().map(|key| scope.service_name(key)).collect(),
         services,
         networks: keys("networks").filter_map(|key| networks::define(&scope, key)).collect(),

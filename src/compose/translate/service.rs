@@ -73,6 +73,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         extensions.as_ref().and_then(|it| it.choice("on_unhealthy", &["keep", "replace"]));
     container.keep_unhealthy =
         on_unhealthy.map_or(scope.defaults == Defaults::Compose, |it| it == "keep");
+    container.allow_link_local = extensions.as_ref().and_then(|it| it.boolean("allow_link_local"));
     container.mounts = mounts;
     container.secrets = payloads::secrets(scope, field);
     container.configs = payloads::configs(scope, field);

@@ -52,8 +52,9 @@ const REJECTED_KEYS: &[(&[&str], &str)] = &[
 ];
 
 /// The keys of the `x-skep` mappings, for suggestions.
-const EXTENSIONS: [&str; 21] = [
+const EXTENSIONS: [&str; 22] = [
     "revision",
+    "allow_link_local",
     "allowed_subnets",
     "kill_switch",
     "schedule",

@@ -44,11 +44,14 @@ pub(crate) fn task_net(task: &Task, networks: &[Network]) -> Option<TaskNet> {
         let Address { network, address } = *assigned;
         Some(TaskAddress { network, address, subnet, gateway, reach })
     };
-    let is_internal = |id| network(networks, id).is_some_and(|network| network.internal);
+    let is_internal = |id| networks.iter().any(|network| network.id == id && network.internal);
+    let is_internal_only = task.is_internal_only(is_internal);
+    let used = task.addresses.iter().filter(|it| !is_internal_only || is_internal(it.network));
     Some(TaskNet {
         task: task.id,
-        addresses: task.addresses.iter().filter_map(address).collect(),
-        has_default_route: !task.addresses.iter().all(is_internal),
+        addresses: used.filter_map(address).collect(),
+        has_default_route: !is_internal_only || task.needs_route_to_clients(),
+        blocks_link_local: spec.container.options.restrict_egress,
         has_link_per_network: task.container.is_some() || task.is_sole_replica,
     })
 }

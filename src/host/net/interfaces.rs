@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 
 use skep_model::network::Connectivity;
 
-use super::{TaskAddress, TaskNet};
+use super::{RESOLVER_MARK, TaskAddress, TaskNet};
 
 /// The name of a task's interface with this index.
 pub(super) fn name(index: usize) -> String {
@@ -58,6 +58,9 @@ impl TaskNet {
 ///
 /// It also drops packets for any other next hop. Without ARP the node would forward them itself, so
 /// a route through a VPN container would bypass that container.
+///
+/// A task with only internal networks may have a default route for its clients. The table drops the
+/// resolver's queries on that route, so that they fail at once instead of timing out.
 pub(super) fn render_gateway_table(task: &TaskNet, node: Ipv4Addr) -> String {
     let gateways = task.elements(|it| it.gateway.to_string());
     let subnets = task.elements(|it| it.subnet.to_string());
@@ -69,6 +72,12 @@ pub(super) fn render_gateway_table(task: &TaskNet, node: Ipv4Addr) -> String {
         format!("\t\tip saddr {address} ct original ip daddr {gateway} snat to {source}\n")
     };
     let from_internal: String = internal.map(rule).collect();
+    let forwarded_queries = match task.outbound().reach {
+        Connectivity::Internal => {
+            format!("\t\toifname {{ {links} }} meta mark {RESOLVER_MARK} meta l4proto udp drop\n")
+        }
+        Connectivity::Full | Connectivity::ExternalOnly => String::new(),
+    };
     format!(
         "add table ip skep_gateway
 flush table ip skep_gateway
@@ -88,7 +97,7 @@ table ip skep_gateway {{
 		type filter hook postrouting priority 0; policy accept;
 		ip daddr {{ {subnets}, 224.0.0.0/4, 255.255.255.255 }} accept
 		oifname {{ {links} }} rt ip nexthop != {{ {node}, {gateways} }} drop
-	}}
+{forwarded_queries}	}}
 }}
 "
     )

@@ -82,6 +82,10 @@ pub(crate) const ADDRESSES_MAX: usize = 64;
 /// The `RTPROT_*` value that marks skep's routes. 0–63 are assigned to others.
 const ROUTE_PROTOCOL: u8 = 83;
 
+/// The interface group of the host's end of a veth whose task may not reach link-local addresses. The
+/// kernel keeps the group with the interface, so the setting survives a rebuild of the table.
+const NO_LINK_LOCAL_GROUP: u32 = 83;
+
 /// MTU of a task's interface, unless the uplink's is smaller.
 const MTU_MAX: u32 = 1500;
 
@@ -128,6 +132,8 @@ pub struct TaskNet {
     pub addresses: Vec<TaskAddress>,
     /// Whether the task gets a default route.
     pub has_default_route: bool,
+    /// Whether the node rejects the task's packets for link-local addresses.
+    pub blocks_link_local: bool,
     /// Otherwise `eth0` has all addresses. Releases up to 0.7.0 manage only one link for each task.
     pub has_link_per_network: bool,
 }
@@ -136,7 +142,13 @@ impl TaskNet {
     /// A task with one interface and a default route.
     #[must_use]
     pub const fn new(task: TaskId, addresses: Vec<TaskAddress>) -> Self {
-        Self { task, addresses, has_default_route: true, has_link_per_network: false }
+        Self {
+            task,
+            addresses,
+            has_default_route: true,
+            blocks_link_local: false,
+            has_link_per_network: false,
+        }
     }
 }
 

@@ -30,7 +30,7 @@ pub enum NftError {
     /// The kernel lacks what the table needs.
     #[error(
         "the kernel lacks a netfilter feature that the table needs: nft reports {stderr:?} (load or build \
-         nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_socket and nft_tproxy)"
+         nf_tables, nft_ct, nft_masq, nft_nat, nft_chain_nat, nft_reject_inet, nft_socket and nft_tproxy)"
     )]
     Kernel {
         /// The first line of nft's stderr.

@@ -12,6 +12,11 @@
 //! locally regardless of their destination. The mark is set after the `mangle` priority, at which
 //! Tailscale overwrites the marks of established connections.
 //!
+//! The node rejects a task's new flows to link-local addresses if the task's interface is in
+//! [`NO_LINK_LOCAL_GROUP`]. Clouds serve credentials in that range. The gateway, port 53 and cluster
+//! networks in that range stay reachable. These rules are outside the task's namespace, so neither
+//! `NET_ADMIN` nor raw sockets bypass them.
+//!
 //! Packets that start a flow reach the proxy only through nflog groups. A SYN is re-injected over
 //! loopback once a task has accepted the connection. Pings and datagrams of unanswered UDP flows
 //! are logged in full. No new flow therefore arrives on a task's interface, where a host firewall
@@ -28,11 +33,14 @@ use skep_base::collections::BTreeSet;
 use skep_model::network::{Connectivity, Subnet};
 use skep_model::protocol::tunnel::MESH_PORT;
 
+use super::NO_LINK_LOCAL_GROUP;
 use super::direct::{self, FLOW, UDP_FLOW};
 use super::names::Names;
 
 /// The conntrack mark of UDP flows between local tasks that pass through the proxy.
 const PROXIED_FLOW: &str = "0x00005300";
+
+const LINK_LOCAL: &str = "169.254.0.0/16";
 
 /// The largest UDP length (header and payload) that nflog copies in full.
 const LOGGED_UDP_BYTES_MAX: u16 = 65_511;
@@ -67,6 +75,7 @@ pub(crate) fn render(names: &Names, state: &NetState) -> String {
         SETS.iter().map(|(set, _)| format!("flush set inet {table} {set}\n")).collect();
     let sets: String =
         SETS.iter().map(|(set, kind)| format!("\tset {set} {{ {kind}; }}\n")).collect();
+    let link_local = render_link_local(*gateway);
     let (forwarding, elements) = (render_forwarding(prefix), render_add(names, state));
     format!(
         r#"add table inet {table}
@@ -107,13 +116,35 @@ table inet {table} {{
 	chain input {{
 		type filter hook input priority filter; policy accept;
 		iifname "{prefix}*" ip saddr @inner ct state new meta mark != {mark:#010x} counter drop
+		iifname "{prefix}*" iifgroup {NO_LINK_LOCAL_GROUP} meta mark != {mark:#010x} jump link_local
 	}}
 	chain mark_proxied {{
 		type filter hook output priority mangle; policy accept;
 		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW} delete @udp_by_task {{ {FLOW} }}
 	}}
-{forwarding}}}
+{link_local}{forwarding}}}
 {flush}{elements}{rollback}"#
+    )
+}
+
+/// The chains that reject flows to link-local addresses.
+///
+/// The original destination counts too, because the host may translate a link-local address to that
+/// of a local program. TCP gets a reset, because the kernel limits the rate of ICMP errors.
+fn render_link_local(gateway: Ipv4Addr) -> String {
+    format!(
+        r"	chain link_local {{
+		ct direction reply return
+		meta l4proto {{ tcp, udp }} th dport 53 return
+		ct original ip daddr {gateway} return
+		ct original ip daddr {LINK_LOCAL} goto refuse
+		ip daddr {LINK_LOCAL} ip daddr != {gateway} goto refuse
+	}}
+	chain refuse {{
+		meta l4proto tcp counter reject with tcp reset
+		counter reject with icmpx type admin-prohibited
+	}}
+"
     )
 }
 
@@ -128,7 +159,8 @@ fn render_forwarding(prefix: &str) -> String {
 	chain from_task {{
 		oifname "{prefix}*" ip saddr . ip daddr @networks accept
 		ip daddr @pools counter drop
-		ip saddr @inner counter drop
+		ip saddr @inner goto refuse
+		iifgroup {NO_LINK_LOCAL_GROUP} jump link_local
 		accept
 	}}
 	chain to_task {{

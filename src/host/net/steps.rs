@@ -12,8 +12,8 @@ use skep_os::failpoint::Point;
 
 use super::names::task_mac;
 use super::{
-    Names, NetError, ROUTE_PROTOCOL, Result, Step, TaskAddress, TaskEndpoint, TaskNet, interfaces,
-    netns, sysctl,
+    NO_LINK_LOCAL_GROUP, Names, NetError, ROUTE_PROTOCOL, Result, Step, TaskAddress, TaskEndpoint,
+    TaskNet, interfaces, netns, sysctl,
 };
 use crate::netlink::{Link, Mac, NetlinkError, Route, RouteKind, Socket, VethPair};
 
@@ -167,6 +167,9 @@ impl Setup<'_> {
     ) -> Result<()> {
         let task = self.task.task;
         self.check(host.set_alias(link, &task.to_string()))?;
+        if self.task.blocks_link_local {
+            self.check(host.set_group(link, NO_LINK_LOCAL_GROUP))?;
+        }
         for (setting, value) in
             [("rp_filter", "2"), ("accept_local", "1"), ("accept_redirects", "0")]
         {

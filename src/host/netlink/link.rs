@@ -3,9 +3,9 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::libc::{
-    IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_DATA, IFLA_INFO_KIND,
-    IFLA_LINK, IFLA_LINKINFO, IFLA_LINKMODE, IFLA_MTU, IFLA_NET_NS_FD, IFLA_OPERSTATE, RTM_DELLINK,
-    RTM_GETLINK, RTM_NEWLINK, RTM_SETLINK,
+    IFLA_ADDRESS, IFLA_EXT_MASK, IFLA_GROUP, IFLA_IFALIAS, IFLA_IFNAME, IFLA_INFO_DATA,
+    IFLA_INFO_KIND, IFLA_LINK, IFLA_LINKINFO, IFLA_LINKMODE, IFLA_MTU, IFLA_NET_NS_FD,
+    IFLA_OPERSTATE, RTM_DELLINK, RTM_GETLINK, RTM_NEWLINK, RTM_SETLINK,
 };
 
 use super::message::{Request, Response, attribute, attributes};
@@ -147,6 +147,14 @@ impl Socket {
         let request = Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0))
             .with(IFLA_IFALIAS, alias.as_bytes());
         let operation = format!("label the link {}", link.name);
+        self.change(&operation, request, 0)
+    }
+
+    /// Moves an interface to a group, which nft rules can match with `iifgroup`.
+    pub(crate) fn set_group(&mut self, link: &Link, group: u32) -> Result<()> {
+        let request =
+            Request::new(RTM_SETLINK, &ifinfomsg(link.index, 0, 0)).with_u32(IFLA_GROUP, group);
+        let operation = format!("set the group of the link {}", link.name);
         self.change(&operation, request, 0)
     }
 

@@ -6,9 +6,10 @@
 //!
 //! A task gets an address on `ingress` if it publishes a port there, and otherwise on
 //! `docker_gwbridge` for outbound traffic, as in Docker. It also gets one on each attached network.
-//! A task attached only to internal networks gets no outbound address. A host-network task gets one
-//! but does not use it, because holding no address means that a task is gone from its node. An
-//! exited task keeps its addresses until its worker reports that it has been cleaned up.
+//! A task attached only to internal networks gets no address on `docker_gwbridge`, and does not use
+//! the one on `ingress` ([`Task::is_internal_only`]). A host-network task gets an address but does
+//! not use it, because holding no address means that a task is gone from its node. An exited task
+//! keeps its addresses until its worker reports that it has been cleaned up.
 
 pub(crate) mod fixed;
 pub mod subnets;
@@ -245,8 +246,7 @@ pub(crate) fn addresses(
     let is_internal = |id: NetworkId| store.network(id).is_some_and(|network| network.internal);
     let published = task.ports.iter().any(|port| port.mode == PublishMode::Ingress);
     // A task attached only to internal networks gets no outbound address.
-    let internal_only =
-        !published && attached.clone().next().is_some() && attached.clone().all(is_internal);
+    let internal_only = !published && task.spec.has_only_internal_networks(is_internal);
     let first =
         network_for(store, &task.ports)?.filter(|_| !internal_only).map(|network| network.id);
     let network_ids: Vec<NetworkId> = first.into_iter().chain(attached).collect();

@@ -262,15 +262,20 @@ impl TableBuilder {
             let LocalTask { task, advertised_id, ports, has_external_access, .. } = local;
             let in_rotation = self.in_rotation(task.service, local.serving, local.fallback);
             let mut ports = ports.clone();
-            // Without external connectivity, the task can reply only to its gateway.
-            let client_source_ports = ports
-                .iter_mut()
-                .filter(|port| !has_external_access && port.source == Source::Client);
+            // Without a default route, the task can reply only to its gateway.
+            let has_default_route = *has_external_access || task.needs_route_to_clients();
+            let client_source_ports =
+                ports.iter_mut().filter(|port| !has_default_route && port.source == Source::Client);
             client_source_ports.for_each(|port| port.source = Source::Gateway);
+            // A task without external access has addresses only on the networks of its spec.
+            let first_address = match has_external_access {
+                true => task.addresses.first(),
+                false => local.attached.first().map(|(address, _)| address),
+            };
             for port in &ports {
                 // No other replica can serve a host-mode port.
                 let serves = in_rotation || (local.fallback && port.mode == PublishMode::Host);
-                let lease = task.addresses.first().filter(|_| serves);
+                let lease = first_address.filter(|_| serves);
                 let addr = lease.map(|it| SocketAddr::new(IpAddr::V4(it.address), port.target));
                 let backend = addr.map(|addr| Backend { task: *advertised_id, addr, node: None });
                 all.add_task_port(task.service, port, backend);

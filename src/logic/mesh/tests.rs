@@ -285,7 +285,7 @@ fn locally_restarted_task_is_routed_by_its_known_id() {
         &[restarted],
         Vec::new(),
         &expect![[r#"
-            80/tcp: 10.0.0.5:80
+            80/tcp: 10.0.1.5:80
             task 4 10.0.1.5 on None
             name .: [10.0.1.5]
             name .front: []

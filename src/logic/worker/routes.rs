@@ -399,9 +399,7 @@ fn local_task(
             .filter(|it| it.connectivity() != Connectivity::ExternalOnly)?;
         is_running.then(|| (*address, network.name.clone()))
     };
-    let is_internal = |attachment: &Address| {
-        networks.get(&attachment.network).is_some_and(|network| network.internal)
-    };
+    let is_internal = |id| networks.get(&id).is_some_and(|network| network.internal);
     let dns = state.task.spec.container.dns.as_ref();
     let context =
         Context { task: &state.task, node: config.node, description: &config.description };
@@ -409,7 +407,7 @@ fn local_task(
         hostname: mesh::task_hostname(&context),
         task: Arc::clone(&state.task),
         advertised_id,
-        has_external_access: !state.task.addresses.iter().all(is_internal),
+        has_external_access: !state.task.is_internal_only(is_internal),
         servers: mesh::name_servers(dns),
         ports: if holds_ports(state) { ports(state).collect() } else { Vec::new() },
         attached: state.task.addresses.iter().filter_map(attached_network).collect(),

@@ -95,6 +95,8 @@ extended! {
             kill_switch: bool,
             /// The rows and columns of its terminal until a client attaches.
             console_size: Vec<u16>,
+            /// Whether its tasks may reach 169.254.0.0/16. The daemon decides if the field is absent.
+            allow_link_local: Option<bool>,
         }
         nested { privileges: PrivilegesExtensions }
     }

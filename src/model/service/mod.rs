@@ -27,7 +27,7 @@ mod update;
 
 pub use self::options::{CONSOLE_SIZE_LEVEL, Confinement, ContainerOptions, LocalNetwork};
 pub use self::options::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
-pub use self::options::{DeviceRule, check_tmpfs_option};
+pub use self::options::{DeviceRule, RESTRICT_EGRESS_LEVEL, check_tmpfs_option};
 pub use self::port::{Port, Protocol, PublishMode};
 pub use self::schedule::{Runs, Schedule};
 pub use self::update::{FailureAction, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
@@ -198,6 +198,19 @@ impl TaskSpec {
     #[must_use]
     pub fn has_no_network(&self) -> bool {
         self.container.options.network == Some(LocalNetwork::None)
+    }
+
+    /// Its tasks get interfaces that lead to their node.
+    #[must_use]
+    pub fn has_own_network(&self) -> bool {
+        !self.uses_host_network()
+            && !self.has_no_network()
+            && self.sharing().network.joined().is_none()
+    }
+
+    /// It is attached to at least one network, and all its networks are internal.
+    pub fn has_only_internal_networks(&self, is_internal: impl Fn(NetworkId) -> bool) -> bool {
+        self.attached_networks().next().is_some() && self.attached_networks().all(is_internal)
     }
 
     /// The addresses that the user has chosen.

@@ -14,6 +14,9 @@ pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
 /// The feature level of [`ContainerOptions::console_size`].
 pub const CONSOLE_SIZE_LEVEL: u32 = 12;
 
+/// The feature level of [`ContainerOptions::restrict_egress`].
+pub const RESTRICT_EGRESS_LEVEL: u32 = 14;
+
 /// The CPU shares that the kernel accepts.
 const CPU_SHARES: RangeInclusive<u64> = 2..=262_144;
 
@@ -53,6 +56,10 @@ pub struct ContainerOptions {
     /// The rows and columns of its terminal until a client attaches.
     #[serde(with = "Advisory::<12>")]
     pub console_size: Option<[u16; 2]>,
+    /// The task cannot reach link-local addresses, apart from its node's gateway and DNS servers. If
+    /// the task has only internal networks, a published port does not give it outbound access.
+    #[serde(with = "Since::<14>")]
+    pub restrict_egress: bool,
 }
 
 impl ContainerOptions {

@@ -107,13 +107,15 @@ impl Sharing {
 }
 
 impl ContainerSpec {
-    /// The spec without the settings that make it the owner of a network.
-    pub(crate) fn unshared(&self) -> Self {
+    /// The spec without the settings that affect only its network namespace: those that make it the
+    /// owner of a network, and those that restrict egress.
+    pub(crate) fn without_namespace_settings(&self) -> Self {
         let mut spec = self.clone();
         if spec.options.sharing.network == Share::Owner {
             (spec.options.sharing.network, spec.options.sharing.kill_switch) = (Share::None, false);
         }
         label::ALLOWED_SUBNETS.remove(&mut spec.labels);
+        spec.options.restrict_egress = false;
         spec
     }
 

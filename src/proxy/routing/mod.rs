@@ -3,14 +3,12 @@
 //!
 //! # Source addresses
 //!
-//! As in Docker, a task sees the real address of other tasks and of the clients of a `mode=host`
-//! port. On other published ports it sees the gateway, unless the port has `source=client` or
-//! `proxy-protocol`. That default is the safe one: a preserved address needs a return path through
-//! this host, programs that trust the local network would admit the LAN, and a PROXY header breaks
-//! programs that do not expect it. The source port is preserved only for UDP between tasks.
+//! A task sees the real address of other tasks and of the clients of its published ports. It sees
+//! the gateway if the port has `source=gateway` or `proxy-protocol`. The source port is preserved
+//! only for UDP between tasks.
 //!
 //! A task still sees the gateway if the client is on the host's loopback, if the client is the task
-//! itself, or if the task is on internal networks only. Responses could not reach the client
+//! itself, or if the task has no default route. Responses could not reach the client
 //! otherwise.
 //!
 //! For a published port, the proxy always connects to the task's first address. Rules in the task's

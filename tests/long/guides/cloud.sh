@@ -49,12 +49,12 @@ manager_addresses() { skep_on "$1" node inspect --format '{{.ManagerStatus.Addr}
 # Prints a VM that is none of the given ones.
 other_vm() { printf '%s\n' "${vms[@]}" | grep -vxF -e "$1" -e "${2:-}" | sed -n 1p; }
 
-# --- Client addresses with `stack deploy` ---
+# --- Client addresses ---
 
-# Prints a setting from the guide's table.   usage: trust_setting PROXY HEADER
+# Prints a setting from the guide's table, with vm2 as the load balancer.   usage: trust_setting PROXY HEADER
 trust_setting() {
   awk -F '|' -v proxy="$1" -v header="$2" '$2 ~ proxy && $3 ~ header { split($4, parts, "`"); print parts[2] }' "$page" |
-    grep . || die "cloud.md has no setting for $2 in $1"
+    sed 's/203\.0\.113\.10/10.1.0.12/' | grep . || die "cloud.md has no setting for $2 in $1"
 }
 
 # Each proxy responds with the address that it takes for the client's. Its first port reads X-Forwarded-For,
@@ -122,15 +122,21 @@ YAML
 # Requests a port of vm1 from vm2, and prints the first address in the response.   usage: client_seen_on PORT CURL_OPTIONS
 client_seen_on() { as admin@vm2 "curl -fsS --max-time 5 $2 http://10.1.0.11:$1/" | cut -d , -f 1; }
 
+# The same with a PROXY header that names 198.51.100.8.   usage: proxied_client_seen_on PORT
+proxied_client_seen_on() {
+  printf '%s\r\n' 'PROXY TCP4 198.51.100.8 10.1.0.11 40000 80' 'GET / HTTP/1.0' 'Host: shop' '' |
+    as admin@vm2 "timeout 5 bash -c 'exec 3<>/dev/tcp/10.1.0.11/$1; cat >&3; cat <&3'" | tail -n 1 | cut -d , -f 1
+}
+
 check_trust_settings() {
   local header='-H "X-Forwarded-For: 198.51.100.7"' proxy port=8001
   deploy_proxies
   for proxy in Caddy nginx Traefik; do
     eventually "$proxy trusts X-Forwarded-For" 198.51.100.7 client_seen_on $port "$header"
-    expect "$proxy trusts the PROXY header" 10.1.0.12 client_seen_on $((port + 1)) --haproxy-protocol
+    expect "$proxy trusts the PROXY header" 198.51.100.8 proxied_client_seen_on $((port + 1))
     port=$((port + 10))
   done
-  [[ $(client_seen_on 8000 "$header") = 169.254.*.1 ]] || die "without a setting, the client is not 169.254.x.1"
+  expect "without a setting, the client is the balancer" 10.1.0.12 client_seen_on 8000 "$header"
 }
 
 check_private_network() {

@@ -6,7 +6,7 @@ use skep_compose::stack::{Origin, Service, Stack};
 use skep_compose::translate::{capability, escape_templates};
 use skep_model::data_name::DataName;
 use skep_model::engine::container_spec::{ContainerSpec, HealthConfig};
-use skep_model::engine::service::{PortConfig, ServiceSpec};
+use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::{RestartPolicy, Task};
 use skep_model::label;
 use skep_model::service::sharing::SHAREABLE;
@@ -52,7 +52,7 @@ pub(super) fn derive(
     for text in &args.publish {
         let parsed = port::parse(text)
             .map_err(|error| plain(format!("invalid --publish {text:?}: {error}")))?;
-        ports.extend(parsed.into_iter().map(|it| PortConfig { source: "client".to_owned(), ..it }));
+        ports.extend(parsed);
     }
     apply_flags(container(spec), project, args)?;
     Ok(job)

@@ -95,6 +95,7 @@ fn copy_flags(flags: &ContainerFlags, service: &mut Value) {
         ("volumes", &flags.volume),
     ];
     let switches = [
+        ("x-skep.allow_link_local", flags.allow_link_local),
         ("init", flags.init),
         ("stdin_open", flags.interactive),
         ("healthcheck.disable", flags.no_healthcheck),

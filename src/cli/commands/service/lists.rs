@@ -77,7 +77,7 @@ pub(crate) fn ports(
 ) -> Result<(), String> {
     list.retain(|port| !remove.iter().flatten().any(|removal| removal.matches(port)));
     for new in add.iter().flatten() {
-        if list.contains(new) {
+        if list.iter().any(|old| satisfies(old, new)) {
             continue;
         }
         let is_same = |old: &&PortConfig| {
@@ -101,6 +101,15 @@ pub(crate) fn ports(
         list.push(new.clone());
     }
     Ok(())
+}
+
+/// Whether an existing port already has the requested settings. A request without a source accepts
+/// the source that the port has. The daemon omits the source `client`, which is the default.
+fn satisfies(existing: &PortConfig, requested: &PortConfig) -> bool {
+    let has_source =
+        requested.source.is_empty() || (requested.source == "client" && existing.source.is_empty());
+    let source = if has_source { &existing.source } else { &requested.source };
+    *existing == PortConfig { source: source.clone(), ..requested.clone() }
 }
 
 /// Edits security options, keyed by name.
@@ -243,6 +252,22 @@ mod tests {
         let mut list = vec![mount("old")];
         keyed(&mut list, &texts(&["/d"]), &[mount("new")], |it| &it.target);
         assert_eq!(list, [mount("new")]);
+    }
+
+    #[test]
+    fn adding_an_existing_port_keeps_its_source() {
+        let parse = |source| port::parse(&format!("target=80,published=80{source}")).unwrap();
+        for (existing, added, is_accepted) in [
+            (",source=gateway", "", true),
+            (",source=gateway", ",source=gateway", true),
+            (",source=gateway", ",source=client", false),
+            ("", ",source=client", true),
+            ("", ",source=gateway", false),
+        ] {
+            let mut list = parse(existing);
+            let result = ports(&mut list, &[], &[parse(added)]);
+            assert_eq!((result.is_ok(), list), (is_accepted, parse(existing)), "{added}");
+        }
     }
 
     #[test]

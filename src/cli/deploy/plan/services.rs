@@ -296,6 +296,8 @@ fn check(
 /// Covers the container without IDs, which are not known before its first deploy.
 fn checksum(mut container: ContainerSpec) -> u32 {
     label::RECREATED.remove(&mut container.labels);
+    // The daemon fills in this field, and its default changes with the cluster's feature level.
+    container.allow_link_local = None;
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
     container.configs.iter_mut().for_each(|it| it.config_id.clear());
     crc32fast::hash(&serde_json::to_vec(&container).unwrap_or_default())

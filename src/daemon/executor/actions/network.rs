@@ -104,7 +104,7 @@ impl ActionRunner {
         if let Err(err) = self.net.redirect_ports(net, &task.ports) {
             log::warn!(
                 "the published ports of task {} work only on its first address (listen on 0.0.0.0, \
-                 and publish UDP ports with source=client): {}",
+                 and do not publish UDP ports with source=gateway): {}",
                 net.task,
                 error_chain::format(&err)
             );

@@ -93,7 +93,7 @@ pub fn run_checks(data_root: &Path, with_ports: bool) -> Vec<Finding> {
             findings.extend(redirection.map(|error| {
                 let detail = format!(
                     "published ports of services on a network may not answer (modprobe nft_nat, or \
-                     listen on 0.0.0.0 and publish UDP with source=client): {error}"
+                     listen on 0.0.0.0 and do not publish UDP with source=gateway): {error}"
                 );
                 Finding::new("published ports", Verdict::Warning, detail)
             }));

@@ -690,6 +690,18 @@ fn level_10_messages() {
 }
 
 #[test]
+fn level_14_egress_restriction() {
+    let mut golden = Golden::new(14);
+    let mut task = sample::task();
+    task.spec.container.options.restrict_egress = true;
+    let sent = assignments(task);
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 14, supported: 13 }));
+    assert_eq!(wire::encode_assignments(&sent, 13), refused);
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../tests/data/wire/egress-level-14.txt"].assert_eq(&golden.text);
+}
+
+#[test]
 fn an_older_peer_never_receives_a_newer_format() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 2, supported: 1 }));
     let request =

@@ -71,17 +71,6 @@ pub enum Source {
     ProxyV2,
 }
 
-impl Source {
-    /// The default for a publish mode.
-    #[must_use]
-    pub const fn default_for(mode: PublishMode) -> Self {
-        match mode {
-            PublishMode::Ingress => Self::Gateway,
-            PublishMode::Host => Self::Client,
-        }
-    }
-}
-
 /// One published port and its backends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {

@@ -44,7 +44,7 @@ enum Publish {
     None,
     Ingress,
     Host,
-    SourceClient,
+    SourceGateway,
 }
 
 /// How a client addresses a server. The numbers are the indexes of a network or a node.
@@ -70,7 +70,7 @@ impl Spec {
     fn all() -> Vec<Self> {
         let mut all = Vec::new();
         let mut ports = 9000..;
-        for publish in [Publish::None, Publish::Ingress, Publish::Host, Publish::SourceClient] {
+        for publish in [Publish::None, Publish::Ingress, Publish::Host, Publish::SourceGateway] {
             for networks in 0..=NETWORKS.len() {
                 for endpoint_mode in ["vip", "dnsrr"] {
                     let published = ports.next().unwrap();
@@ -98,7 +98,7 @@ impl Spec {
             Publish::None => None,
             Publish::Ingress => Some("mode=ingress"),
             Publish::Host => Some("mode=host"),
-            Publish::SourceClient => Some("source=client"),
+            Publish::SourceGateway => Some("source=gateway"),
         };
         let mut flags =
             vec![format!("--endpoint-mode {} --replicas {}", self.endpoint_mode, self.replicas)];
@@ -137,7 +137,7 @@ impl Row<'_> {
             (Via::VirtualIp(network) | Via::TaskAddress(network), _) => network < shared,
             (Via::NodePort(_), Publish::None) => false,
             (Via::NodePort(node), Publish::Host) => node == SERVER_NODE,
-            (Via::NodePort(_), Publish::Ingress | Publish::SourceClient) => true,
+            (Via::NodePort(_), Publish::Ingress | Publish::SourceGateway) => true,
         }
     }
 
@@ -149,7 +149,7 @@ impl Row<'_> {
     /// The start of the source that the server must see if the client's socket is at `local`.
     fn expected_source(&self, hosts: &Hosts<'_>, local: SocketAddr) -> String {
         match (self.via, self.client) {
-            (Via::NodePort(_), _) if self.spec.publish == Publish::Ingress => {
+            (Via::NodePort(_), _) if self.spec.publish == Publish::SourceGateway => {
                 format!("{}:", hosts.gateways[SERVER_NODE])
             }
             // Packets that leave a node are masqueraded.
