@@ -89,6 +89,8 @@ pub struct Project {
     pub skipped: BTreeSet<String>,
     /// The env, label, secret and config files that the command does not need.
     pub unread_files: Vec<PathBuf>,
+    /// The env, label, secret and config files of the services in `inactive`.
+    pub inactive_files: Vec<PathBuf>,
 }
 
 impl Project {

@@ -94,7 +94,7 @@ pub struct Revisions {
     /// The files and the standbys of the current revision are not stored yet. That needs its folder.
     pub lacks_files: bool,
     pub refused: Option<Refusal>,
-    /// `compose up` has deployed other files under the current number.
+    /// Unused. The field remains because the records of release 0.10.0 have it.
     pub is_edited: bool,
 }
 
@@ -114,9 +114,6 @@ crate::json_keys!(@reflect RevisionsSwap { old, new });
 
 impl Revisions {
     pub fn set_current(&mut self, revision: Revision) {
-        let same_number = self.current.filter(|it| it.number == revision.number);
-        self.is_edited =
-            same_number.is_some_and(|it| self.is_edited || it.checksum != revision.checksum);
         // The refused number may have been a typo. Otherwise the next run records it again.
         if self.current.replace(revision) != Some(revision) {
             self.refused = None;

@@ -96,7 +96,11 @@ fn record_folder(
             record.folders.extend(old.map(|it| folder(it, None)));
         }
         record.add_folder(folder(new, own.map(|it| it.id)));
-        if let Some(node) = own.filter(|_| record.home.is_empty()) {
+        // The services of a stack spread over the nodes, so a stack has no home node.
+        if let Some(node) = own
+            && record.home.is_empty()
+            && !new.is_stack
+        {
             record.home = node.display_name();
         }
     })

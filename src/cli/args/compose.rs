@@ -113,7 +113,7 @@ pub struct Build {
     pub services: Vec<String>,
 }
 
-/// Write the Compose and env files of a project's last "up" into a folder
+/// Write the Compose and env files of a project's last deploy into a folder
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "checkout", note = "PROJECT")]
 pub struct Checkout {
@@ -123,6 +123,9 @@ pub struct Checkout {
     /// delete the files from the managers instead
     #[argh(switch)]
     pub forget: bool,
+    /// write only this file, given by its path from the folder
+    #[argh(option, arg_name = "list")]
+    pub only: Vec<String>,
     /// the folder (default: the project's original one)
     #[argh(option, arg_name = "string", short = 'o')]
     pub output: Option<String>,
@@ -589,7 +592,7 @@ pub struct Up {
     /// override a number of replicas, as SERVICE=COUNT
     #[argh(option, arg_name = "list")]
     pub scale: Vec<String>,
-    /// deploy although the folder is outdated, or its restore has not ended
+    /// deploy although the folder is outdated, lacks a file of the last deploy, or is half restored
     #[argh(switch)]
     pub trust_folder: bool,
     /// show timestamps
@@ -631,6 +634,9 @@ pub struct Update {
     /// roll back an unfinished update
     #[argh(switch)]
     pub rollback: bool,
+    /// apply the revision although it lacks a file that the last deploy has read
+    #[argh(switch)]
+    pub trust_folder: bool,
     /// seconds for a service to become healthy or complete (default 600)
     #[argh(option, arg_name = "seconds", default = "600", from_str_fn(value::seconds))]
     pub wait_timeout: u64,

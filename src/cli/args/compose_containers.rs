@@ -55,7 +55,7 @@ pub struct Create {
     /// override a number of replicas, as SERVICE=COUNT
     #[argh(option, arg_name = "list")]
     pub scale: Vec<String>,
-    /// deploy although the folder is outdated, or its restore has not ended
+    /// deploy although the folder is outdated, lacks a file of the last deploy, or is half restored
     #[argh(switch)]
     pub trust_folder: bool,
     /// has no effect: this command asks no questions

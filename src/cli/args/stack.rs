@@ -71,6 +71,9 @@ pub struct Deploy {
     /// (default "always")
     #[argh(option, arg_name = "string", from_str_fn(value::resolve_image))]
     pub resolve_image: Option<ResolveImage>,
+    /// deploy although the folder lacks a file that the last deploy has read
+    #[argh(switch)]
+    pub trust_folder: bool,
     /// store your registry logins in the cluster, so that all nodes can pull
     #[argh(switch)]
     pub with_registry_auth: bool,

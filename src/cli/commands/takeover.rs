@@ -16,6 +16,7 @@ use crate::args::backup::Takeover;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, Payload, encode};
 use crate::context::Context;
+use crate::deploy::apply::project_files;
 use crate::deploy::spec::{image_of, stack_of};
 use crate::error::{CliError, plain};
 use crate::images::{inspect, is_loaded, look_up};
@@ -261,7 +262,7 @@ fn print_next_steps(
     let is_replacing = ctx.client.get::<Swarm>("/swarm").is_ok_and(|it| it.spec.managers.is_some());
     let mut lines = Vec::from_iter(plan.lost.iter().map(|it| describe_return(it, is_replacing)));
     let services: Vec<Service> = ctx.client.get("/services")?;
-    for name in ctx.client.get::<Vec<String>>("/skep/project-files")? {
+    for name in project_files::list(&ctx.client)? {
         let state = ProjectClient::new(&ctx.client, &name, &[]).state()?;
         // A backup does not know the later deploys from other nodes.
         let is_here =

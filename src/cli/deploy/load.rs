@@ -65,10 +65,27 @@ pub(crate) struct LoadOptions {
 pub(crate) struct HostFiles {
     /// The regular files that were read. A pipe may hold what the user keeps off all disks.
     pub read: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
+    /// Set for a second load of the same project: contents that replace the files at these paths.
+    substitutes: Option<BTreeMap<PathBuf, Vec<u8>>>,
+}
+
+impl HostFiles {
+    /// For a second load of a project. A pipe reads as empty, because the first load has drained it.
+    pub(crate) fn for_reload(substitutes: BTreeMap<PathBuf, Vec<u8>>) -> Self {
+        Self { substitutes: Some(substitutes), ..Self::default() }
+    }
 }
 
 impl Files for HostFiles {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
+        if let Some(substitutes) = &self.substitutes {
+            if let Some(content) = substitutes.get(&clean(path)) {
+                return Ok(content.clone());
+            }
+            if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) {
+                return Ok(Vec::new());
+            }
+        }
         let bytes = read_limited(File::open(path)?, limit)?;
         if path.is_file() && !path.starts_with("/dev") {
             self.read.borrow_mut().insert(clean(path), bytes.clone());

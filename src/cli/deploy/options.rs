@@ -36,9 +36,11 @@ pub(crate) struct DeployOptions {
     pub no_start: bool,
     /// The project's record neither has a standby nor asks for one.
     pub lacks_standby: bool,
-    /// What the managers keep once the plan is valid.
+    /// The input files, which the managers record once the deploy has succeeded.
     pub files: Option<ProjectFiles>,
-    /// The revision that becomes the current one at that moment.
+    /// The managers have no files of the project yet.
+    pub lacks_recorded_files: bool,
+    /// The revision that becomes the current one once the deploy has succeeded.
     pub revision: Option<Revision>,
 }
 

@@ -154,7 +154,7 @@ pub(crate) fn record_restore(client: &Client, file: &Project) -> Result<(), CliE
     })
 }
 
-/// Records that `up` deploys this revision.
+/// Records that `up` has deployed this revision.
 pub(super) fn record_deploy(client: &Client, project: &str, new: Revision) -> Result<(), CliError> {
     edit(client, project, &|revisions| {
         revisions.set_current(revisions.current.filter(|it| new.is_copy_of(*it)).unwrap_or(new));

@@ -143,6 +143,9 @@ fn load_project(
     let inactive = normalise::apply_profiles(&mut root, &active);
     normalise::normalise(&mut root, &name, session);
     warn_of_unknown_profiles(options, &root, &first_file, session);
+    let inactive_files = inactive.values().flat_map(|service| reduce::files_of(service, &root));
+    let inactive_files =
+        inactive_files.map(|it| directory.join(environment.expand_home(it))).collect();
     let Reduction { skipped, unread_files } = reduce::reduce(&mut root, options);
     if !options.skip_interpolation {
         environment.read_service_files(&mut root, &directory, reader, session);
@@ -170,6 +173,7 @@ fn load_project(
         inactive,
         skipped,
         unread_files,
+        inactive_files,
     })
 }
 

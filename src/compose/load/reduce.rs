@@ -67,6 +67,17 @@ pub(super) fn reduce(root: &mut Node, options: &Options) -> Reduction {
     result
 }
 
+/// The paths of a service's env, label, secret and config files, as the project names them.
+pub(super) fn files_of<'a>(service: &'a Node, root: &'a Node) -> Vec<&'a str> {
+    let lists = service.items_at("env_file").iter().chain(service.items_at("label_file"));
+    let mut paths = Vec::from_iter(lists.filter_map(|it| it.str_at("path").or(it.as_str())));
+    for section in ["secrets", "configs"] {
+        let file = |it: &Node| root.get(section)?.get(it.str_at("source")?)?.str_at("file");
+        paths.extend(service.items_at(section).iter().filter_map(file));
+    }
+    paths
+}
+
 /// The loader, like Compose, implies no `depends_on` for `network_mode: container:NAME`.
 fn dependencies(root: &Node, key: &str) -> Vec<String> {
     let Some(service) = root.get("services").and_then(|it| it.get(key)) else { return Vec::new() };

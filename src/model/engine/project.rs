@@ -16,7 +16,7 @@ pub const PROJECTS_MAX: usize = 128;
 pub const FILES_BYTES_MAX: usize = 512 << 10;
 
 engine! {
-    /// `/skep/project-files?name=NAME`: what the project's last `compose up` has read.
+    /// `/skep/project-files?name=NAME`: what the project's last successful deploy has read.
     ProjectFiles {
         always {
             /// The absolute project directory.
@@ -28,6 +28,8 @@ engine! {
         omit {
             /// The names of the variables that came from the shell. Release 0.9.0 stored none.
             shell_variables: Vec<String>,
+            /// The command was `stack deploy`. A manager of release 0.10.0 drops this field.
+            is_stack: bool,
         }
     }
 
@@ -168,5 +170,25 @@ impl ProjectFiles {
             crc32fast::hash(format!("{path}\0{data}").as_bytes())
         };
         self.files.iter().map(file).fold(0, u32::wrapping_add)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_files_of_a_stack_have_a_golden_text() {
+        let file =
+            ProjectFile { path: "/app/.env".into(), data: "QT0x".into(), is_executable: false };
+        let files = ProjectFiles {
+            directory: "/app".into(),
+            options: vec!["-p".into(), "shop".into()],
+            files: vec![file],
+            shell_variables: Vec::new(),
+            is_stack: true,
+        };
+        expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
+            .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));
     }
 }

@@ -13,7 +13,7 @@
 
 use super::decode::read;
 use super::engine;
-use super::project::{LeftOut, ProjectState};
+use super::project::LeftOut;
 use super::task::Platform;
 use crate::data_name::DataName;
 use crate::image::reference::Reference;
@@ -65,8 +65,6 @@ engine! {
             /// The read-only binds in the archive of the folder, relative to the folder. Release
             /// 0.9.0 wrote none.
             configuration: Vec<String>,
-            /// The `x-skep.revision` of the saved files, or 0.
-            revision: u64,
         }
     }
 
@@ -130,14 +128,6 @@ impl SavedData {
 }
 
 impl Manifest {
-    /// Whether both backups have revisions, and this one a newer one that nobody has edited since. A
-    /// file that it lacks was then removed on purpose.
-    #[must_use]
-    pub fn has_newer_revision_than(&self, previous: &Self, state: &ProjectState) -> bool {
-        let is_edited = state.revisions.as_ref().is_some_and(|it| it.is_edited);
-        0 < previous.revision && previous.revision < self.revision && !is_edited
-    }
-
     #[must_use]
     pub fn encode(&self) -> String {
         let unsealed = Self { checksum: NO_CHECKSUM.to_owned(), format: FORMAT, ..self.clone() };

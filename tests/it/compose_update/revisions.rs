@@ -208,7 +208,7 @@ fn a_nightly_backup_restores_its_revision_on_a_site_that_has_a_newer_one() {
     let first = first.with_image(&node, 1);
     fs::write(first.0.join(".env"), "WORD=removed").unwrap();
     for folder in [&first, &second] {
-        folder.apply(&node, &[QUICK], 0, "runs revision");
+        folder.apply(&node, &[QUICK, "--trust-folder"], 0, "runs revision");
         run_in(&nightly, "compose checkout --force -o . shop");
         let warnings = run_in(&nightly, "compose backup ../backup");
         let texts = ["WARNING: service", "lacks files"];
@@ -391,65 +391,30 @@ fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
 }
 
 #[test]
-fn a_backup_is_kept_if_its_revision_has_lost_its_variables() {
+fn a_revision_that_lacks_the_variables_of_the_running_one_is_refused() {
     let node = Node::swarm();
     node.load_busybox("app:latest");
-    let folder = Folder::new(&node, 1, WEB);
-    let run = |line: &str| run_in(&node, &folder.0, line);
-    let variables = folder.0.join(".env");
-    // No file keeps its modification time, as after a checkout.
-    let apply_next = |number: u32| {
-        let next = Folder::new(&node, number, WEB);
-        for name in ["compose.yaml", "config", "secret"] {
-            fs::copy(next.0.join(name), folder.0.join(name)).unwrap();
-        }
-        folder.apply(&node, &[QUICK], 0, &format!("runs revision {number}"));
-    };
-    let lose_variables = || {
-        fs::remove_file(&variables).unwrap();
-        assert_eq!(run("compose up --wait").code, 0);
-        let output = run("compose backup ../backup");
-        assert!(output.code == 1 && output.err.contains(".env, which is missing"), "{output:?}");
-    };
-    fs::write(&variables, "WORD=needed").unwrap();
-    folder.apply(&node, &[QUICK], 0, "runs revision 1");
-    assert_eq!(run("compose backup ../backup").code, 0);
-    lose_variables();
-    // The backup is older than the revision that loses the file.
-    fs::write(&variables, "WORD=needed").unwrap();
-    apply_next(2);
-    lose_variables();
-
-    apply_next(3);
-    for is_named in [true, false] {
-        let output = run("compose backup ../backup");
-        assert_eq!(output.code, 0, "{output:?}");
-        assert_eq!(output.err.contains(".env, which the previous one had"), is_named, "{output:?}");
-    }
-}
-
-#[test]
-fn the_variables_of_an_earlier_folder_stay_in_the_backup() {
-    let node = Node::swarm();
-    node.load_busybox("app:latest");
-    let [first, second, third] = [1, 2, 3].map(|number| Folder::new(&node, number, WEB));
-    let assert_kept = |folder: &Folder| {
-        let output = run_in(&node, &folder.0, "compose backup ../backup");
-        assert!(output.code == 0 && output.err.contains("such as .env"), "{output:?}");
-    };
-    for folder in [&first, &second] {
-        fs::write(folder.0.join(".env"), "WORD=needed").unwrap();
-    }
+    let services = "\n  web: {<<: *app, environment: ['WORD=${WORD:-default}']}";
+    let [first, second, third] = [1, 2, 3].map(|number| Folder::new(&node, number, services));
+    fs::write(first.0.join(".env"), "WORD=needed").unwrap();
     first.apply(&node, &[QUICK], 0, "runs revision 1");
     assert_eq!(run_in(&node, &first.0, "compose backup ../backup").code, 0);
+
+    let refusal = second.apply(&node, &[QUICK], 1, "read .env, but");
+    assert_eq!([revision(&node), exec(&node, "web", "echo $WORD")], ["1 (2 refused)", "needed"]);
+    let checkout = crate::node::remedies(&refusal).next().unwrap();
+    node.ok(&Vec::from_iter(checkout.split(' ')));
     second.apply(&node, &[QUICK], 0, "runs revision 2");
+    assert_eq!(exec(&node, "web", "echo $WORD"), "needed");
     fs::remove_file(second.0.join(".env")).unwrap();
-    assert_eq!(run_in(&node, &second.0, "compose up --wait").code, 0);
-    assert_kept(&second);
+    let output = run_in(&node, &second.0, "compose backup ../backup");
+    assert!(output.code == 1 && output.err.contains("read .env, but"), "{output:?}");
+
+    // A site that nobody attends empties the file with a comment.
+    fs::write(third.0.join(".env"), "# No variables.").unwrap();
     third.apply(&node, &[QUICK], 0, "runs revision 3");
-    assert_kept(&third);
-    fs::write(third.0.join(".env"), "").unwrap();
-    assert_kept(&third);
+    assert_eq!(exec(&node, "web", "echo $WORD"), "default");
+    assert_eq!(run_in(&node, &third.0, "compose backup ../backup").code, 0);
 }
 
 /// A migration that appends its number to the data and then runs `rest`, and a `web` that needs it.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use skep_base::{base64, escape};
 use skep_compose::translate::clean;
-use skep_model::engine::project::{ProjectChange, ProjectFiles};
+use skep_model::engine::project::{ProjectChange, ProjectFile, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
 use super::stale_files::{implicit_names, set_aside};
@@ -15,10 +15,11 @@ use crate::args::compose::Checkout;
 use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::deploy::apply::project_files;
+use crate::deploy::input_files::{is_lost, local_paths};
 use crate::error::{CliError, plain, report};
 use crate::output::atomic_file::AtomicFile;
 
-/// The subfolder for files from outside the project directory. The command writes nowhere else.
+/// The subfolder for files from outside the project directory. Only `--only` writes elsewhere.
 const OUTSIDE: &str = "outside";
 
 pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
@@ -33,11 +34,13 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     }
     let folder = args.output.as_ref().unwrap_or(&project.directory);
     let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
+    if !args.only.is_empty() {
+        return write_named_files(args, &project, &folder, ctx);
+    }
     let (mut missing, mut notes) = (Vec::new(), Vec::new());
     for file in &project.files {
         let original = clean(&Path::new("/").join(&file.path));
-        let bytes =
-            base64::decode(&file.data).ok_or_else(|| plain("the stored files are damaged"))?;
+        let bytes = content_of(file)?;
         let path = match original.strip_prefix(&project.directory) {
             Ok(inside) => folder.join(inside),
             Err(_) if fs::read(&original).is_ok_and(|it| it == bytes) => continue,
@@ -82,15 +85,81 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
         report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
     }
-    let options = String::from_iter(project.options.iter().map(|it| argument(it) + " "));
     notes.push(format!(
-        "The project was deployed with 'skep compose {options}up' in {}.",
+        "The project was deployed with '{}' in {}.",
+        deploy_command(&project),
         project.directory
     ));
     if folder != Path::new(&project.directory) {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }
     notes.iter().try_for_each(|it| ctx.print_error(&escape::single_line(it)))
+}
+
+fn content_of(file: &ProjectFile) -> Result<Vec<u8>, CliError> {
+    base64::decode(&file.data).ok_or_else(|| plain("the stored files are damaged"))
+}
+
+fn deploy_command(project: &ProjectFiles) -> String {
+    if !project.is_stack {
+        let options = String::from_iter(project.options.iter().map(|it| argument(it) + " "));
+        return format!("skep compose {options}up");
+    }
+    let (mut flags, mut name) = (String::new(), String::new());
+    for [flag, value] in project.options.as_chunks::<2>().0 {
+        match flag.as_str() {
+            "-p" => name = format!(" {}", argument(value)),
+            "-f" => flags += &format!(" -c {}", argument(value)),
+            _ => flags += &format!(" {flag} {}", argument(value)),
+        }
+    }
+    format!("skep stack deploy{flags}{name}")
+}
+
+/// Writes the files of `--only`, and leaves the rest of the folder and the project's record as they
+/// are. The user has typed these paths, so they may be outside the folder.
+fn write_named_files(
+    args: &Checkout,
+    project: &ProjectFiles,
+    folder: &Path,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let mut writes = Vec::new();
+    for name in &args.only {
+        let mut path = clean(&folder.join(name));
+        let is_named = |file: &&ProjectFile| local_paths(file, project, folder).contains(&path);
+        let Some(file) = project.files.iter().find(is_named) else {
+            let stored = Vec::from_iter(project.files.iter().map(|file| file.path.as_str()));
+            let cause = format!("the managers have no copy of {name}, so nothing was written");
+            let remedy = format!("name one of {}", stored.join(", "));
+            return Err(plain(Problem::new(cause).advise(remedy).single_line()));
+        };
+        let bytes = content_of(file)?;
+        if fs::read(&path).is_ok_and(|found| found == bytes) {
+            continue;
+        }
+        if !is_lost(&path) && !args.force {
+            return Err(plain(format!(
+                "{path:?} differs from the managers' copy, so nothing was written: add --force to \
+                 replace it"
+            )));
+        }
+        if path.starts_with(folder) {
+            path = check_inside(path, folder)?;
+        }
+        writes.push((path, bytes, file.is_executable));
+    }
+    for (path, bytes, is_executable) in writes {
+        if path.is_dir() {
+            ctx.print_error(&format!(
+                "Renamed the directory {path:?} to {:?}.",
+                set_aside(&path)?
+            ))?;
+        }
+        write(&path, &bytes, is_executable)?;
+        ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
+    }
+    Ok(())
 }
 
 /// The files in `folder` that a command would read, although the last deploy had none of that name.

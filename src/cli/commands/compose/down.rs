@@ -127,7 +127,7 @@ fn without_shared(
     let mut others = Vec::from_iter(services.into_iter().map(|service| service.spec));
     others.retain(|spec| stack_of(&spec.labels) != Some(project));
     if is_restored {
-        let projects: Vec<String> = ctx.client.get("/skep/project-files")?;
+        let projects = project_files::list(&ctx.client)?;
         for other in projects.iter().filter(|other| *other != project) {
             others.extend(cluster::removed_services(&ctx.client, other)?);
         }

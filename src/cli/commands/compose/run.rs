@@ -20,7 +20,7 @@ use crate::deploy::one_off::{self, Session};
 use crate::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
 use crate::deploy::select::{load_stack, position};
 use crate::deploy::wait::{is_idle, replicas};
-use crate::deploy::{cluster, deploy};
+use crate::deploy::{cluster, deploy, input_files};
 use crate::error::{CliError, report};
 
 /// A project keeps this many exited containers without a name. Older ones are removed.
@@ -61,10 +61,12 @@ fn remove_oldest(ctx: &Context, own: &Service, count: usize) -> Result<(), CliEr
 /// Deploys the job and its dependencies.
 fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, CliError> {
     let services = args.words[..1].to_vec();
-    let (project, mut stack) =
-        load_stack(&LoadOptions { services, skip_dependencies: args.no_deps, ..files })?;
+    let files = LoadOptions { services, skip_dependencies: args.no_deps, ..files };
+    let (project, mut stack) = input_files::explain(load_stack(&files), &files, &ctx.client)?;
     let state = ProjectClient::new(&ctx.client, &stack.name, &[]).state()?;
     project_files::check_not_restoring(&stack.name, &state, "")?;
+    let last_deploy = project_files::fetch(&stack.name, &ctx.client)?;
+    input_files::check(&project, &files, last_deploy.as_ref(), false, ctx)?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
     let index = position(&stack, &args.words[0])?;
     let service = &stack.services[index];

@@ -20,7 +20,7 @@ use crate::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy
 use crate::deploy::select::{full_names, load_stack, position};
 use crate::deploy::spec::container;
 use crate::deploy::wait::paused;
-use crate::deploy::{self, cluster, deploy, revision};
+use crate::deploy::{self, cluster, deploy, input_files, revision};
 use crate::error::{CliError, plain};
 
 pub(super) fn for_create(args: Create) -> Up {
@@ -50,13 +50,20 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     let (goal, build) = check_flags(args)?;
     let files =
         LoadOptions { services: args.services.clone(), skip_dependencies: args.no_deps, ..files };
-    let (project, mut stack) = load_stack(&files)?;
-    let stored = project_files::collect(&project, &files, &ctx.client);
+    let (project, mut stack) = input_files::explain(load_stack(&files), &files, &ctx.client)?;
+    let mut stored = project_files::collect(&project, &files);
     if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
         ctx.warn(&problem)?;
     }
     let revision = revision::of_folder(&stack, &stored)?;
+    let last_deploy = project_files::fetch(&stack.name, &ctx.client)?;
+    if let Some(last_deploy) = &last_deploy {
+        input_files::keep_unread_files(&mut stored, last_deploy, &project);
+    }
     let record = check_record(args, &stack.name, (&stored, revision), ctx)?;
+    input_files::check(&project, &files, last_deploy.as_ref(), args.trust_folder, ctx)?;
+    let is_recorded = last_deploy.as_ref() == Some(&stored)
+        && record.as_ref().is_some_and(|state| project_files::is_last_folder(&stored, state));
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;
     let named = full_names(&stack, &args.services);
     build::set_output(&mut stack, args.quiet_build, true);
@@ -81,7 +88,8 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
         change_addresses: !args.no_recreate,
         no_start: args.no_start,
         lacks_standby: record.is_some_and(|state| state.standby == ProjectStandby::default()),
-        files: Some(stored),
+        files: (!is_recorded).then_some(stored),
+        lacks_recorded_files: last_deploy.is_none(),
         revision: revision.filter(|_| args.services.is_empty()),
         ..DeployOptions::default()
     };

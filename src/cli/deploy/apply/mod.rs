@@ -41,11 +41,12 @@ pub(super) fn apply(
     options: &DeployOptions,
     observer: Observer<'_>,
 ) -> Result<(), CliError> {
-    if let Some(files) = &options.files {
+    // A first deploy that fails halfway may have initialised a database with a password from its
+    // files. There is no earlier record to protect, so the managers record these files at once.
+    if let Some(files) = &options.files
+        && options.lacks_recorded_files
+    {
         project_files::store(&plan.stack, files, ctx)?;
-    }
-    if let Some(current) = options.revision {
-        revision::record_deploy(&ctx.client, &plan.stack, current)?;
     }
     let may_have_standby = plan.standby_names.is_some() && !options.lacks_standby;
     // An unchanged project without a standby needs no update of its record.
@@ -66,6 +67,7 @@ pub(super) fn apply(
     }
     // The services that run need their standbys even if another has failed.
     let rollout = Rollout::new(&plan, options).run(ctx, observer);
+    let rollout = rollout.and_then(|()| record_success(&plan.stack, options, ctx));
     // Another node's tag would otherwise undo the change at the next deploy from there.
     let moved = plan.services.iter().filter(|it| it.moves_tag && rollout.is_ok());
     move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
@@ -78,6 +80,23 @@ pub(super) fn apply(
     }
     rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+/// Records the input files and the revision of the version that runs now.
+fn record_success(
+    project: &str,
+    options: &DeployOptions,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    if let Some(files) = &options.files
+        && !options.lacks_recorded_files
+    {
+        project_files::store(project, files, ctx)?;
+    }
+    match options.revision {
+        Some(current) => revision::record_deploy(&ctx.client, project, current),
+        None => Ok(()),
+    }
 }
 
 /// Creates the new networks, secrets and configs, and gives the planned specs their IDs.

@@ -1,4 +1,5 @@
-//! Gives the managers the files that `compose up` has read, so that a project outlives its machine.
+//! Gives the managers the files that a deploy has read, so that a project outlives its machine.
+//! `input_files` compares later deploys and backups with this record.
 
 use std::path::Path;
 
@@ -29,8 +30,16 @@ pub(crate) fn fetch(project: &str, client: &Client) -> Result<Option<ProjectFile
     }
 }
 
-/// A project that comes from standard input has no files.
-pub(crate) fn collect(project: &Project, load: &LoadOptions, client: &Client) -> ProjectFiles {
+/// The names of the projects whose files the managers have.
+pub(crate) fn list(client: &Client) -> Result<Vec<String>, CliError> {
+    match client.get(&path("")) {
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        result => result,
+    }
+}
+
+/// The files that the loader has read. A project that comes from standard input has none.
+pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
     if load.files.iter().any(|it| it == STANDARD_INPUT) {
         return ProjectFiles::default();
     }
@@ -54,20 +63,19 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions, client: &Client) ->
         data: base64::encode(bytes),
         is_executable: load.host.is_executable(path),
     };
-    // Other services need these after a checkout. A missing one keeps its stored copy.
-    let mut missing = Vec::from_iter(&project.unread_files);
-    missing.retain(|path| load.host.read(path, FILES_BYTES_MAX).is_err());
-    let name = project.root.str_at("name").filter(|_| !missing.is_empty());
-    let stored = name.and_then(|it| client.get::<ProjectFiles>(&path(it)).ok());
-    let mut files = stored.map(|it| it.files).unwrap_or_default();
-    files.retain(|file| missing.iter().any(|it| *it == Path::new(&file.path)));
-    files.extend(load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)));
+    // The services that the command does not select need their files after a checkout. The host
+    // remembers each file that it reads, and `input_files::keep_unread_files` handles a missing one.
+    for path in &project.unread_files {
+        load.host.read(path, FILES_BYTES_MAX).unwrap_or_default();
+    }
+    let files = load.host.read.borrow().iter().map(|(path, bytes)| file(path, bytes)).collect();
     let shell_variables = project.process_variables.iter().filter(|name| is_shell_variable(name));
     ProjectFiles {
         directory: project.directory.display().to_string(),
         options,
         files,
         shell_variables: shell_variables.cloned().collect(),
+        is_stack: false,
     }
 }
 
@@ -127,6 +135,14 @@ pub(crate) fn check_folder(
         ctx.warn(&cause.suffixed(", whose changes this folder may lack"))?;
     }
     Ok(())
+}
+
+/// Whether the last deploy came from this folder on this node, and had these files.
+pub(crate) fn is_last_folder(files: &ProjectFiles, state: &ProjectState) -> bool {
+    state.folders.last().is_some_and(|last| {
+        let is_on_this_node = !last.is_on_other_node && !last.node_name.is_empty();
+        is_on_this_node && last.path == files.directory && last.checksum == files.checksum()
+    })
 }
 
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.

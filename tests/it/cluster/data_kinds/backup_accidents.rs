@@ -179,10 +179,10 @@ fn files_that_the_project_reads_are_protected_like_its_data() {
     let refusal = site.fails("compose backup --exclude ./site ../backup");
     assert_has(&refusal, &["./site, which is excluded now"]);
 
-    // A deploy at boot must not make the backup give up the passwords.
+    // The project uses no variable of `.env`, so a deploy shows that the file may go.
     fs::remove_file(site.path(PI1, "~/app/.env")).unwrap();
     site.run("compose up -d");
-    save_as_printed(&site, &assert_refused(&site, &["./.env, which is missing"]), "--replace");
+    assert_has(&site.run(BACKUP).err, &["the backup drops ./.env"]);
     site.run(BACKUP);
 }
 

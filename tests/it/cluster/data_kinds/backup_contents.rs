@@ -100,7 +100,12 @@ fn a_backup_names_external_secrets_and_a_definition_that_was_rolled_back() {
     site.wait_for_output(state, "rollback_completed\n");
     site.run("compose restart");
     let warnings = site.run("compose backup ../backup").err;
-    assert_has(&warnings, &["service web differs from the saved files in its command"]);
+    assert_has(&warnings, &["compose.yaml has an edit that was not deployed"]);
+
+    write("sleep 9999");
+    site.run("service update -d --workdir /bin app_web");
+    let warnings = site.run("compose backup ../backup").err;
+    assert_has(&warnings, &["service web differs from the saved files in its working directory"]);
 
     fs::create_dir(site.path(PI1, "~/empty")).unwrap();
     site.folder = "empty";

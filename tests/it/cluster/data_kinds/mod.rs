@@ -14,6 +14,7 @@ mod edits;
 mod empty_starts;
 mod file_modes;
 mod fixture;
+mod input_files;
 mod interruptions;
 mod kept_history;
 mod local_commands;

@@ -63,7 +63,7 @@ pub(super) fn find(
         if let Some(deployed) = deployed.iter().find(|spec| spec.name == saved.name) {
             differences.extend(changed_mounts(deployed, saved));
             differences.extend(changed_variables(deployed, saved).map(Problem::new));
-            // The managers store the files of a deploy even if it is rolled back.
+            // A deploy that does not wait records its files, and may be rolled back later.
             if has_deployed_files {
                 let changed = changed_container(deployed, saved, &secrets, &configs);
                 differences.extend(changed.map(Problem::new));

@@ -76,13 +76,8 @@ impl EarlierFolder {
         if !(previous.is_folder_data && content.is_folder_data) {
             let time = previous.created.replace(|it: char| !it.is_ascii_alphanumeric(), "");
             let is_copy = !previous.folder_id.is_empty() && previous.folder_id != new.folder_id;
-            if new.has_newer_revision_than(previous, state) {
-                // A checkout has set these aside.
-                ignored.extend(implicit_names(&new.options, &[]).iter().map(|it| folder.join(it)));
-            } else if !is_copy {
-                // Its loss is an accident, for which the backup refuses.
-                ignored.push(folder.join(".env"));
-            }
+            // The managers' record of the input files decides whether the project may lose these.
+            ignored.extend(implicit_names(&new.options, &[]).iter().map(|it| folder.join(it)));
             let last = inspect(&previous.files, format!("./folder-{time}"), &ignored);
             found.extend(last.filter(|earlier| is_copy || !earlier.missing.is_same_folder));
         }
@@ -158,10 +153,10 @@ fn find_missing(
         if ignored.iter().any(|outer| path.starts_with(outer)) {
             return;
         }
-        // An empty `.env` does not replace the saved one.
+        // An empty file does not replace a saved one that has content.
         let is_emptied = |found: &Metadata| found.len() == 0 && entry.size > 0;
         let found = path.symlink_metadata().ok();
-        if let Some(found) = found.filter(|it| !(path.ends_with(".env") && is_emptied(it))) {
+        if let Some(found) = found.filter(|it| !is_emptied(it)) {
             let (seconds, nanoseconds) = entry.mtime;
             missing.is_same_folder |=
                 found.mtime() == seconds && found.mtime_nsec() == i64::from(nanoseconds);

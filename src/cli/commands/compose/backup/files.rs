@@ -12,7 +12,7 @@
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, fchown};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use skep_base::io_error::if_exists;
 use skep_compose::load::Need;
@@ -24,6 +24,7 @@ use super::content::bind_sources;
 use super::failed;
 use super::folder::BackupFolder;
 use crate::commands::compose::stale_files::{implicit_names, set_aside};
+use crate::deploy::input_files::relative_path;
 use crate::deploy::load::{LoadOptions, load_silently};
 use crate::deploy::revision;
 use crate::error::{CliError, plain, report};
@@ -184,7 +185,8 @@ impl Staged {
         }
         for file in &mut self.outside {
             if named.contains(&file.unpacked) && !options.contains(&file.name) {
-                file.relative = Some(relative(&self.root, &file.unpacked).display().to_string());
+                file.relative =
+                    Some(relative_path(&self.root, &file.unpacked).display().to_string());
             }
         }
     }
@@ -402,14 +404,6 @@ impl Drop for Staged {
 fn mirrored(target: &Path, path: &Path) -> PathBuf {
     let path = clean(path);
     target.join(STAGING).join("root").join(path.trim_prefix("/"))
-}
-
-/// The path from `directory` to `path`.
-fn relative(directory: &Path, path: &Path) -> PathBuf {
-    let pairs = directory.components().zip(path.components());
-    let common = pairs.take_while(|(one, other)| one == other).count();
-    let up = directory.components().skip(common).map(|_| Component::ParentDir);
-    up.chain(path.components().skip(common)).collect()
 }
 
 fn has_no_links(path: &Path) -> bool {

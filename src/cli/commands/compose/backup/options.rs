@@ -10,6 +10,7 @@ use skep_model::label;
 use crate::context::Context;
 use crate::deploy::apply::project_files;
 use crate::deploy::cluster;
+use crate::deploy::input_files;
 use crate::deploy::load::{LoadOptions, load_silently};
 use crate::deploy::spec::key_of;
 use crate::error::CliError;
@@ -31,6 +32,7 @@ pub(super) fn as_deployed(given: &LoadOptions, ctx: &mut Context) -> Result<Load
     }
     let loaded = load_names(&deployed).filter(|other| other.root.str_at("name") == Some(name));
     let Some(loaded) = loaded else {
+        input_files::check_unloadable(&deployed, &ctx.client)?;
         ctx.print_error(
             "WARNING: the files of the last deploy no longer load, so the backup has the options of \
              this command",
@@ -67,7 +69,7 @@ fn load_names(options: &LoadOptions) -> Option<Project> {
 }
 
 /// Replaces the options with the stored ones, whose paths are relative to `directory`.
-fn apply(options: &mut LoadOptions, stored: &[String], directory: &Path) {
+pub(super) fn apply(options: &mut LoadOptions, stored: &[String], directory: &Path) {
     let values = |flag: &'static str| {
         stored
             .as_chunks::<2>()

@@ -211,9 +211,6 @@ impl Previous {
 
         let claimed = state.groups.iter().flat_map(|group| &group.data);
         let mut names = BTreeSet::from_iter(claimed.chain(read_files));
-        // A deploy succeeds without `.env`, so only a newer revision shows that it is not needed.
-        let variables = DataName::from_path(&Path::new(&new.folder).join(".env"));
-        names.extend((!new.has_newer_revision_than(&self.manifest, state)).then_some(&variables));
         names.extend(self.data.iter().map(|saved| &saved.name).filter(|name| content.saves(name)));
         let mut problems = Vec::new();
         for name in names.into_iter().filter(|name| !content.leaves_out(name)) {

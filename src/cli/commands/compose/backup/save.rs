@@ -29,6 +29,7 @@ use crate::deploy::apply::project_files;
 use crate::deploy::cluster;
 use crate::deploy::cluster::older_disk;
 use crate::deploy::deployed::Deployed;
+use crate::deploy::input_files;
 use crate::deploy::load::LoadOptions;
 use crate::deploy::revision;
 use crate::deploy::select::{load_project, load_stack};
@@ -174,13 +175,15 @@ impl Plan {
         target: &Path,
         ctx: &mut Context,
     ) -> Result<Self, CliError> {
-        check_has_folder(files)?;
+        input_files::explain(check_has_folder(files), files, &ctx.client)?;
         let files = &options::as_deployed(files, ctx)?;
-        let (file, stack) = load_stack(files)?;
-        let stored = project_files::collect(&file, files, &ctx.client);
+        let (file, stack) = input_files::explain(load_stack(files), files, &ctx.client)?;
+        let stored = project_files::collect(&file, files);
         let whole_file =
             options::load_all_profiles(files).map_or_else(|| load_project(files), Ok)?;
         let name = &stack.name;
+        let last_deploy = project_files::fetch(name, &ctx.client)?;
+        let loss = input_files::find_loss(&file, files, last_deploy.as_ref(), &ctx.client)?;
         let project = Deployed {
             name: name.clone(),
             file: Some(file),
@@ -197,14 +200,20 @@ impl Plan {
         let removed = cluster::removed_services(&ctx.client, name)?;
         specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
         if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
-            return Err(nothing_to_save(name, target, &stored));
+            return Err(match loss {
+                Some(loss) => plain(loss.refusal(&ctx.client)),
+                None => nothing_to_save(name, target, &stored),
+            });
         }
         revision::check_backup(name, revision::of_folder(&stack, &stored)?, &state)?;
         project_files::check_folder(name, &stored, &state, "", ctx)?;
+        if let Some(loss) = loss {
+            return Err(plain(loss.refusal(&ctx.client)));
+        }
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
             return Err(plain(problem.prefixed("no backup was written, because of ")));
         }
-        let last_deploy = project_files::fetch(name, &ctx.client)?.unwrap_or_default();
+        let last_deploy = last_deploy.unwrap_or_default();
         let differences =
             differences::find(&project, files, &stored, &last_deploy, &state, &ctx.client)?;
         unclaimed::add(args, &whole_file, &mut state, ctx)?;
@@ -223,7 +232,6 @@ impl Plan {
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
             differences: differences.iter().map(Problem::to_string).collect(),
-            revision: revision::number_of(&whole_file).unwrap_or_default(),
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
@@ -244,14 +252,16 @@ impl Plan {
     }
 }
 
-/// The present paths of the files that the last deploy has read, and of the file's bind sources.
+/// The present paths of the files that the last deploy has read, and of the file's bind sources. If the
+/// managers have no record of that deploy, it may have read `.env`.
 fn read_files(last_deploy: &ProjectFiles, file: &Project) -> Vec<DataName> {
     let deployed = last_deploy.files.iter().filter(|it| !it.data.is_empty()).map(|it| {
         let path = Path::new(&it.path);
         file.directory.join(path.strip_prefix(&last_deploy.directory).unwrap_or(path))
     });
     let binds = bind_sources(file).map(|source| file.resolve(source));
-    deployed.chain(binds).map(|path| DataName::from_path(&path)).collect()
+    let variables = last_deploy.files.is_empty().then(|| file.directory.join(".env"));
+    deployed.chain(binds).chain(variables).map(|path| DataName::from_path(&path)).collect()
 }
 
 /// The number of a group that has no data yet.

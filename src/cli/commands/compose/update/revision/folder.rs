@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
+use skep_compose::project::Project;
 use skep_compose::stack::{ResolveImage, Stack};
 use skep_compose::translate::clean;
 use skep_model::engine::image::ImageVariants;
@@ -24,6 +25,7 @@ use super::refusal;
 use crate::client::{Client, Payload, encode, nodes};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
+use crate::deploy::input_files;
 use crate::deploy::load::{self, LoadOptions};
 use crate::deploy::revision::{self, ImageFiles, image_files, is_archive};
 use crate::deploy::select::load_stack;
@@ -45,7 +47,8 @@ pub(super) struct Folder {
     pub files: ProjectFiles,
     pub revision: Revision,
     pub directory: PathBuf,
-    compose_files: Vec<PathBuf>,
+    project: Project,
+    options: LoadOptions,
     /// The content of the files that `stack` was loaded from.
     contents: BTreeMap<PathBuf, Vec<u8>>,
     image_files: ImageFiles,
@@ -68,13 +71,14 @@ impl Folder {
             needs_all_variables: true,
             ..options
         };
-        Self::load(directory.clone(), &options, client).inspect_err(|_| {
+        let loaded = Self::load(directory.clone(), &options);
+        input_files::explain(loaded, &options, client).inspect_err(|_| {
             let files = options.host.read.borrow();
             report(refusal::record_invalid(client, &directory, options.name.as_deref(), &files));
         })
     }
 
-    fn load(directory: PathBuf, options: &LoadOptions, client: &Client) -> Result<Self, CliError> {
+    fn load(directory: PathBuf, options: &LoadOptions) -> Result<Self, CliError> {
         let (project, stack) = load_stack(options)?;
         let image_files = image_files(&directory)?;
         let refuse = |cause: &str, remedy: &str| {
@@ -87,7 +91,7 @@ impl Folder {
         if project.is_named_after_directory {
             return Err(refuse("has no project name", "add 'name: NAME' to its Compose file"));
         }
-        let files = project_files::collect(&project, options, client);
+        let files = project_files::collect(&project, options);
         let revision = revision::of_folder(&stack, &files)?.ok_or_else(|| {
             refuse("has no revision", "add 'x-skep: {revision: 1}' to its Compose file")
         })?;
@@ -97,7 +101,8 @@ impl Folder {
             files,
             revision,
             directory,
-            compose_files: project.files,
+            project,
+            options: options.clone(),
             contents,
             image_files,
         })
@@ -112,6 +117,16 @@ impl Folder {
         self.verify_checksums()?;
         std::thread::sleep(SETTLE_TIME);
         self.check_unchanged()
+    }
+
+    /// Refuses a folder that lacks a file which the running version has read, and still needs it.
+    pub(super) fn check_input_files(
+        &self,
+        is_trusted: bool,
+        ctx: &mut Context,
+    ) -> Result<(), CliError> {
+        let last_deploy = project_files::fetch(&self.stack.name, &ctx.client)?;
+        input_files::check(&self.project, &self.options, last_deploy.as_ref(), is_trusted, ctx)
     }
 
     fn check_mounts(&self) -> Result<(), CliError> {
@@ -152,7 +167,7 @@ impl Folder {
         let listed =
             BTreeMap::from_iter(listed.map(|(name, sum)| (clean(&self.directory.join(name)), sum)));
         if let Some(file) =
-            self.archives().chain(&self.compose_files).find(|it| !listed.contains_key(*it))
+            self.archives().chain(&self.project.files).find(|it| !listed.contains_key(*it))
         {
             return Err(refuse(format!("{} is not listed", file.display())));
         }

@@ -64,7 +64,10 @@ impl Steps<'_> {
             _ => AttemptPhase::Applying,
         };
         if let Some(folder) = folder.filter(|_| action != Action::Complete) {
-            folder.verify().inspect_err(|_| {
+            let verified = folder.verify();
+            let verified =
+                verified.and_then(|()| folder.check_input_files(self.args.trust_folder, ctx));
+            verified.inspect_err(|_| {
                 refusal::record(
                     &ctx.client,
                     self.project,
@@ -128,7 +131,11 @@ impl Steps<'_> {
         before: &Snapshot,
         ctx: &mut Context,
     ) -> Result<Outcome, CliError> {
-        let options = DeployOptions { files: Some(folder.files.clone()), ..self.options() };
+        let options = DeployOptions {
+            files: Some(folder.files.clone()),
+            lacks_recorded_files: project_files::fetch(self.project, &ctx.client)?.is_none(),
+            ..self.options()
+        };
         let tags = folder
             .load_images(ctx)
             .map_err(|error| self.refuse(error, folder, seen, before, ctx))?;

@@ -1,0 +1,226 @@
+//! A deploy or a backup refuses if it lacks a file that the running version has read.
+
+use std::fs;
+
+use super::fixture::{PI1, Site};
+use super::project_commands::assert_has;
+use crate::node::CommandOutput;
+
+const UP: &str = "compose up -d";
+const BACKUP: &str = "compose backup ../backup";
+
+/// A service whose password has a default, and the `.env` that sets the password.
+fn site_with_password() -> Site {
+    let site = Site::new(1);
+    site.compose_file(&[
+        "db: image: plain, environment: ['KEY=${KEY:-changeme}']",
+        "web: image: plain",
+    ]);
+    site.put(PI1, "~/app/.env", "KEY=secret\n");
+    site
+}
+
+fn remove(site: &Site, name: &str) {
+    fs::remove_file(site.path(PI1, &format!("~/app/{name}"))).unwrap();
+}
+
+fn content(site: &Site, name: &str) -> String {
+    fs::read_to_string(site.path(PI1, &format!("~/app/{name}"))).unwrap()
+}
+
+#[track_caller]
+fn assert_password(site: &Site, expected: &str) {
+    assert_eq!(site.run("compose exec -T db sh -c 'printf $KEY'").out, expected);
+}
+
+/// Runs a command that must refuse because of the file `name`, and returns its error.
+#[track_caller]
+fn assert_refused(site: &Site, line: &str, name: &str) -> String {
+    let refusal = site.fails(line);
+    assert_has(&refusal, &[&format!("read {name}, but"), "nothing was changed", "--trust-folder"]);
+    refusal
+}
+
+#[test]
+fn a_lost_env_file_stops_every_deploy_and_backup_until_it_is_back() {
+    let site = site_with_password();
+    site.run(UP);
+    remove(&site, ".env");
+    let edited = content(&site, "compose.yaml") + "# an edit\n";
+    site.put(PI1, "~/app/compose.yaml", &edited);
+    for line in [UP, "compose up -d web", "compose create", "compose run --rm -T db true", BACKUP] {
+        assert_refused(&site, line, ".env");
+    }
+    assert_password(&site, "secret");
+    assert!(!site.path(PI1, "~/backup").exists());
+
+    site.run("compose down");
+    site.put(PI1, "~/app/.env", "\n");
+    site.follow(&assert_refused(&site, UP, ".env"), "compose checkout");
+    assert_eq!(content(&site, "compose.yaml"), edited);
+    site.run(UP);
+    assert_password(&site, "secret");
+    site.run(BACKUP);
+
+    remove(&site, ".env");
+    site.run("compose up -d --trust-folder");
+    assert_password(&site, "changeme");
+    site.run(UP);
+    assert_has(&site.run(BACKUP).err, &["the backup drops ./.env"]);
+}
+
+#[test]
+fn each_kind_of_input_file_comes_back_with_the_printed_command() {
+    let site = Site::new(1);
+    let file = "
+secrets: {token: {file: token}}
+services:
+  db:
+    image: plain
+    secrets: [token]
+    env_file: [{path: optional.env, required: false}, required.env, ../outside.env]
+";
+    let files = [
+        ("compose.yaml", file),
+        ("compose.override.yaml", "services: {db: {user: '5'}}"),
+        (".env", "COMPOSE_PROJECT_NAME=shop"),
+        ("optional.env", "A=1"),
+        ("required.env", "B=1"),
+        ("../outside.env", "C=1"),
+        ("token", "hidden"),
+    ];
+    files.iter().for_each(|(name, text)| site.put(PI1, &format!("~/app/{name}"), text));
+    site.run(UP);
+    for (name, text) in files {
+        remove(&site, name);
+        let shown = site.expand(&name.replace("..", "~"));
+        assert_refused(&site, BACKUP, &shown);
+        site.follow(&assert_refused(&site, UP, &shown), "compose checkout");
+        assert_eq!(content(&site, name), text);
+    }
+    assert_eq!(site.run("service ls --format {{.Name}}").out, "shop_db\n");
+
+    site.put(PI1, "~/app/token", "edited");
+    assert_has(&site.fails("compose checkout --only token shop"), &["differs", "--force"]);
+    assert_has(&site.fails("compose checkout --only typo shop"), &["no copy of typo", "/token"]);
+}
+
+#[test]
+fn a_file_that_the_project_no_longer_needs_may_go() {
+    let site = site_with_password();
+    site.run(UP);
+    site.compose_file(&["db: image: plain, environment: [KEY=inline]"]);
+    remove(&site, ".env");
+    let [old, new] = ["yaml", "yml"].map(|it| site.path(PI1, &format!("~/app/compose.{it}")));
+    fs::rename(old, new).unwrap();
+    site.run(UP);
+    assert_password(&site, "inline");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_failed_deploy_keeps_the_files_of_the_running_version() {
+    let site = site_with_password();
+    site.run(UP);
+    let running = content(&site, "compose.yaml");
+    site.compose_file(&["db: image: plain, command: [/missing]"]);
+    remove(&site, ".env");
+    site.fails(UP);
+    site.run("compose checkout --force app");
+    assert_eq!(
+        [content(&site, "compose.yaml"), content(&site, ".env")],
+        [running, "KEY=secret\n".into()]
+    );
+}
+
+#[test]
+fn the_files_of_a_first_deploy_that_fails_halfway_are_protected() {
+    let site = site_with_password();
+    site.put(PI1, "~/app/compose.override.yaml", "services: {web: {command: [/missing]}}");
+    site.fails(UP);
+    assert_password(&site, "secret");
+    remove(&site, ".env");
+    assert_refused(&site, UP, ".env");
+}
+
+#[test]
+fn a_partial_deploy_keeps_the_files_of_the_other_services() {
+    let site = Site::new(1);
+    site.compose_file(&[
+        "db: image: plain, env_file: [{path: db.env, required: false}]",
+        "tool: image: plain, profiles: [tools], env_file: [{path: tool.env, required: false}]",
+        "web: image: plain",
+    ]);
+    site.put(PI1, "~/app/db.env", "KEY=secret");
+    site.put(PI1, "~/app/tool.env", "KEY=secret");
+    site.run("compose --profile tools up -d");
+    remove(&site, "db.env");
+    remove(&site, "tool.env");
+    site.run("compose up -d web");
+    site.follow(&assert_refused(&site, UP, "db.env"), "compose checkout");
+    site.run(UP);
+    assert_refused(&site, "compose --profile tools up -d", "tool.env");
+}
+
+#[test]
+fn a_deploy_that_omits_the_env_file_option_refuses() {
+    let site = site_with_password();
+    remove(&site, ".env");
+    site.put(PI1, "~/app/prod.env", "KEY=secret");
+    site.run("compose --env-file prod.env up -d");
+    assert_has(&assert_refused(&site, UP, "prod.env"), &["Add --env-file prod.env"]);
+    remove(&site, "prod.env");
+    site.follow(&assert_refused(&site, BACKUP, "prod.env"), "compose checkout");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_stack_deploy_refuses_without_its_env_file() {
+    let site = site_with_password();
+    let deploy = "stack deploy --resolve-image never -c compose.yaml shop";
+    site.run(deploy);
+    site.run("stack rm shop");
+    remove(&site, ".env");
+    site.follow(&assert_refused(&site, deploy, ".env"), "compose checkout");
+    assert_eq!(content(&site, ".env"), "KEY=secret\n");
+    assert_has(&site.run("compose checkout shop").err, &["skep stack deploy -c compose.yaml shop"]);
+    remove(&site, ".env");
+    site.run(&format!("{deploy} --trust-folder"));
+    site.run(deploy);
+}
+
+#[test]
+fn a_clone_without_the_env_file_gets_it_from_the_daemon_that_it_names() {
+    let site = site_with_password();
+    site.run(UP);
+    let clone = site.node().dir.join("laptop/app");
+    fs::create_dir_all(&clone).unwrap();
+    fs::copy(site.path(PI1, "~/app/compose.yaml"), clone.join("compose.yaml")).unwrap();
+    let run = |line: &str| {
+        let mut command = site.node().command(crate::node::SKEP);
+        command.args(line.split(' ')).env_remove("SKEP_HOST").current_dir(&clone);
+        CommandOutput::from_output(command.output().unwrap())
+    };
+    let host = format!("-H unix://{}", site.node().socket().display());
+    let refusal = run(&format!("{host} {UP}"));
+    assert_eq!(refusal.code, 1, "{refusal:?}");
+    let remedy = site.remedy(&refusal.err, &host, ".env");
+    assert_eq!(run(&remedy).code, 0, "{remedy}");
+    assert_eq!(run(&format!("{host} {UP}")).code, 0);
+    assert_password(&site, "secret");
+}
+
+#[test]
+fn a_restored_backup_starts_without_the_files_of_a_later_deploy() {
+    let site = site_with_password();
+    site.run(UP);
+    site.run(BACKUP);
+    site.put(PI1, "~/app/compose.override.yaml", "services: {db: {environment: [KEY=later]}}");
+    site.run(UP);
+    site.run("compose down");
+    remove(&site, "compose.override.yaml");
+    site.follow(&site.run("compose restore --force ../backup").out, "compose up");
+    assert_password(&site, "secret");
+    remove(&site, ".env");
+    assert_refused(&site, UP, ".env");
+}
