@@ -88,23 +88,26 @@ list_tags() {
   done | sort
 }
 
+# Prints the free port that a service of the copy has got.   usage: port_of_copy SERVICE
+port_of_copy() { api_of "$home" "/services/trial_$1" | jq -r '.Endpoint.Ports[0].PublishedPort'; }
+
 copy_serves_backup() {
-  local port
+  local port services=([8080]=web [8081]=db [8082]=proxy)
   for port in 8080 8081 8082; do
-    output=$(fetch $((port + 10)) state) || output="no response"
+    output=$(fetch "$(port_of_copy "${services[port]}")" state) || output="no response"
     [ "$output" = "$(expected_state $port "$backup_version" "$backup_edit")" ] || return 1
   done
 }
 
-# The user starts a copy from the backup beside the original, on other ports.
+# The user starts a copy from the backup beside the original, with the commands of the manual.
 step_rehearsal() {
   local before after tags moved_tags n
   before=$(describe_original) tags=$(list_tags)
-  chore "mkdir ../trial; cd ../trial; skep compose restore --force $backup"
-  chore "cd ../trial; sed -i 's/\[808/[809/' compose.yaml; skep compose up -d"
+  chore "mkdir ../trial; cd ../trial; skep compose -p trial restore --force $backup"
+  chore 'cd ../trial; skep compose up -d'
   WAIT_SECONDS=90 poll copy_serves_backup || die "the copy does not serve the backup: $output"
-  [ -z "$(fetch 8091 faults)" ] || die "the copy has damaged data"
-  assert_backup_rows "$(fetch 8091 cgi-bin/rows)"
+  [ -z "$(fetch "$(port_of_copy db)" faults)" ] || die "the copy has damaged data"
+  assert_backup_rows "$(fetch "$(port_of_copy db)" cgi-bin/rows)"
   chore 'cd ../trial; skep compose down --volumes'
   # The copy's binds are on the node of the original's data.
   for n in "${managers[@]}"; do at_home "$n" 'rm -rf trial; sync -f .'; done

@@ -27,6 +27,7 @@ mod project_files;
 mod project_folder;
 mod read_only;
 mod rehearsal;
+mod rehearsal_isolation;
 mod removal;
 mod replaced_edits;
 mod restored_images;

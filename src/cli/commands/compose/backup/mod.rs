@@ -17,6 +17,8 @@
 //! owners           finds what belongs to other projects
 //! targets          chooses the name and the node of each archive
 //! overrides        keeps a restored copy's mounts away from other projects' data
+//! isolation        keeps a restored copy away from the original's networks, names and ports
+//! override_file    writes the Compose file with both kinds of changes
 //! restored_images  loads the images, and reports the missing ones
 //! ```
 //!
@@ -31,7 +33,9 @@ mod files;
 mod folder;
 mod folder_mode;
 mod images;
+mod isolation;
 mod options;
+mod override_file;
 mod overrides;
 mod owners;
 mod previous;

@@ -51,6 +51,8 @@ struct Plan<'a> {
     questions: Vec<String>,
     /// The start of a command for the restored project.
     command: String,
+    /// The name of the Compose file that keeps the project away from others.
+    override_file: Option<String>,
 }
 
 pub(in crate::commands::compose) fn run(
@@ -127,6 +129,7 @@ pub(in crate::commands::compose) fn run(
     record_restored_files(name, files, &manifest, &directory, ctx)?;
     explain_backup(&manifest, ctx)?;
     images.check_available(&plan.command, ctx)?;
+    explain_overrides(&targets, &plan, ctx)?;
     ctx.print_line(&format!("Restored project {name}. Start it with '{} up -d'.", plan.command))
 }
 
@@ -193,6 +196,25 @@ fn explain_backup(manifest: &Manifest, ctx: &mut Context) -> Result<(), CliError
     Ok(())
 }
 
+/// Says how the override file changes the project, and how to reach a copy.
+fn explain_overrides(
+    targets: &Targets<'_>,
+    plan: &Plan<'_>,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let Some(file) = &plan.override_file else { return Ok(()) };
+    if !targets.owners.has_original {
+        return ctx.print_error(&format!(
+            "{file} replaces the mounts of other projects' data, and .env selects that file."
+        ));
+    }
+    ctx.print_error(&format!(
+        "{file} isolates this copy from project {}, and .env selects that file. The copy cannot \
+         reach other hosts, and runs no scheduled job. It gets free ports, which '{} ps' lists.",
+        targets.manifest.project, plan.command
+    ))
+}
+
 fn name_of(file: &Project) -> Option<&str> {
     file.root.str_at("name")
 }
@@ -242,8 +264,8 @@ fn plan<'a>(
     let compose_files = file.map(|file| overrides.stage(file, staged)).transpose()?;
     let compose_files = compose_files.unwrap_or_default();
     let unnamed = staged.load(&manifest.options, None);
-    if project != manifest.project && unnamed.as_ref().and_then(name_of) == Some(&manifest.project)
-    {
+    let default_name = unnamed.as_ref().and_then(name_of);
+    if project != manifest.project && default_name.is_some_and(|name| name != project) {
         staged.set_variable("COMPOSE_PROJECT_NAME", project)?;
     }
     // The folder may have new files now.
@@ -275,14 +297,10 @@ fn plan<'a>(
     questions.extend(overrides.empty.iter().map(|name| {
         format!("{name} is not in the backup, so the copy gets an empty one of its own.")
     }));
-    questions.extend(
-        compose_files
-            .last()
-            .map(|name| format!("{name} replaces these mounts, and .env selects that file.")),
-    );
     let is_named = is_named || file.is_none();
     let command = command(project, is_named, &manifest.options, &compose_files);
-    Ok(Plan { imports, configuration, questions, command })
+    let override_file = compose_files.last().cloned();
+    Ok(Plan { imports, configuration, questions, command, override_file })
 }
 
 /// `skep compose` with the options of the restored project. Any `files` replace those of the backup.
