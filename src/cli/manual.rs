@@ -49,9 +49,12 @@ static CONTRIBUTORS: [Page; 2] = pages!["contributors":
     "contributing", "benchmarks",
 ];
 
-pub(crate) static SECTIONS: [Section; 3] = [
+static RELEASES: [Page; 1] = [Page { topic: "changelog", source: embed!("manual/changelog.md") }];
+
+pub(crate) static SECTIONS: [Section; 4] = [
     Section { heading: "Guide topics", pages: &GUIDES },
     Section { heading: "Reference topics", pages: &REFERENCE },
+    Section { heading: "Release topics", pages: &RELEASES },
     Section { heading: "Contributor topics", pages: &CONTRIBUTORS },
 ];
 

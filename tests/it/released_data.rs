@@ -347,6 +347,41 @@ fn assert_standby_is_intact(data_root: &str, standby_root: &str, check_manager: 
 }
 
 #[test]
+fn a_promotion_keeps_the_history_of_each_release() {
+    let releases = [(DATA_ROOT_0_7, STANDBY_ROOT_0_7), (DATA_ROOT_0_10, STANDBY_ROOT_0_10)];
+    for (data_root, standby_root) in releases {
+        with_cluster(data_root, standby_root, |manager, worker| {
+            wait_for_day(manager, 3);
+            wait_for_current_standbys(manager);
+            manager.ok(&["upgrade", "--finalize"]);
+            let find = || {
+                let all = manager.api("/skep/standbys");
+                let is_meant = |it: &&Value| it["Data"].to_string().contains("kept_rows");
+                all.as_array().unwrap().iter().find(is_meant).unwrap().clone()
+            };
+            // Unlike a switchover, this kind of promotion does not reuse the old node's files.
+            let old = find();
+            let id = old["ID"].as_str().unwrap();
+            let url = format!("http://skep/skep/standbys/{id}/promote?acceptLoss=true");
+            let arguments = ["-sfX", "POST", &url, "--unix-socket"];
+            run_checked(Command::new("curl").args(arguments).arg(manager.socket()));
+            manager.wait("the manager is the standby", || {
+                let new = find();
+                (new["NodeID"] == old["HolderID"] && new["LastRound"].is_object()).then_some(())
+            });
+
+            let points = fs::read_to_string(manager.dir.join("points")).unwrap();
+            for (day, time) in (1..=3).zip(points.lines()) {
+                let into = format!("day{day}");
+                manager.ok(&["volume", "restore", "--at", time, "--into", &into, "kept_rows"]);
+                assert_rows_of_day(manager, &into, day);
+            }
+            assert_rows_of_day(worker, "kept_rows", 3);
+        });
+    }
+}
+
+#[test]
 fn released_standbys_are_readable_without_their_manager() {
     for standby_root in [STANDBY_ROOT_0_7, STANDBY_ROOT_0_8, STANDBY_ROOT_0_9, STANDBY_ROOT_0_10] {
         let node = Node::start_prepared(&[], |dir| extract(standby_root, dir));

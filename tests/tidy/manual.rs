@@ -40,13 +40,17 @@ fn every_page_is_a_help_topic_and_in_the_readme() {
     let tree = real_tree();
     let help = stdout(&["help"]);
     assert_eq!(help, stdout(&["--help"]));
-    let headings =
-        [("Guide", "guides"), ("Reference", "reference"), ("Contributor", "contributors")];
+    let headings = [
+        ("Guide", "guides/"),
+        ("Reference", "reference/"),
+        ("Release", ""),
+        ("Contributor", "contributors/"),
+    ];
     let mut listed = BTreeSet::new();
     for (heading, directory) in headings {
         let list = help.split_once(&format!("\n{heading} topics:\n")).unwrap().1;
         for topic in list.lines().map_while(|line| line.split_whitespace().next()) {
-            let path = format!("src/docs/{directory}/{topic}.md");
+            let path = format!("src/docs/{directory}{topic}.md");
             assert!(stdout(&["help", topic]) == tree[&path], "help {topic} does not print {path}");
             let row = format!("\n| [{topic}]({path}) ");
             assert!(tree["README.md"].contains(&row), "the README's table lacks {topic}");
