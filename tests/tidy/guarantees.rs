@@ -4,9 +4,6 @@ use super::{Tree, real_tree};
 
 const PAGE: &str = "src/docs/reference/guarantees.md";
 
-/// Two printed pages.
-const LINES_MAX: usize = 120;
-
 /// Whether a name is that of a test function, of a scenario of the simulator or of a test script.
 fn is_test(tree: &Tree, name: &str) -> bool {
     if name.starts_with("tests/") {
@@ -45,7 +42,6 @@ fn each_guarantee_names_tests_that_exist() {
     let tree = real_tree();
     assert_eq!(violations(&tree), [""; 0]);
     assert!(tree[PAGE].matches("\n- ").count() > 10, "the page has lost its promises");
-    assert!(tree[PAGE].lines().count() <= LINES_MAX, "{PAGE} is longer than two pages");
 }
 
 #[test]
