@@ -98,6 +98,14 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     }
 }
 
+fn is_rollback(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
+    match request.query.text("rollback") {
+        "" | "none" => Ok(false),
+        "previous" => Ok(true),
+        other => Err(ApiError::invalid(format!("unrecognized rollback option {other}"))),
+    }
+}
+
 /// `POST /services/{id}/update`.
 pub(super) fn update(
     api: &Api,
@@ -109,13 +117,7 @@ pub(super) fn update(
     let version = version.parse().map_err(|_nan| {
         ApiError::invalid(format!("invalid service version '{version}': not a whole number"))
     })?;
-    let rollback = match request.query.text("rollback") {
-        "" | "none" => false,
-        "previous" => true,
-        other => {
-            return Err(ApiError::invalid(format!("unrecognized rollback option {other}")));
-        }
-    };
+    let rollback = is_rollback(request)?;
     let body = request.json_bytes()?;
     let mut requested_spec: ServiceSpec = decode_json(&body)?;
     let view = engine.view()?;

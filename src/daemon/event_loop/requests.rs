@@ -92,10 +92,7 @@ impl EventLoop {
                 request.fail(RequestError::AlreadySwarm)
             }
             Request::Store { reply_tx } => reply(&reply_tx, store.cloned()),
-            Request::StoreAtEndOfLog { reply_tx } => {
-                let whole = self.node.manager().and_then(Manager::store_at_end_of_log);
-                reply(&reply_tx, whole.map_or_else(|| store.cloned(), Ok))
-            }
+            Request::StoreAtEndOfLog { reply_tx } => reply(&reply_tx, self.store_at_end_of_log()),
             Request::ViewOf { store, reply_tx } => reply(&reply_tx, self.view_of(*store)),
             Request::Tokens { reply_tx } => {
                 reply(&reply_tx, store.and_then(|_| authority::tokens(trust)))
@@ -138,6 +135,11 @@ impl EventLoop {
             }
         };
         reply(&reply_tx, Err(error));
+    }
+
+    fn store_at_end_of_log(&self) -> Result<Store, RequestError> {
+        let manager = self.node.manager().ok_or(RequestError::NotManager)?;
+        Ok(manager.store_at_end_of_log().unwrap_or_else(|| manager.store().clone()))
     }
 
     fn survivor(&self) -> Result<ReturningNode, RequestError> {

@@ -323,7 +323,7 @@ fn choose_node(
     }
     if let Some(copies) = copies {
         let placed = tx.nodes().place_among(&copies.nodes, task, &slot.replaced);
-        return placed.map_err(|_| copies.explain(&tx.data));
+        return placed.map_err(|_reason| copies.explain(&tx.data));
     }
     let preferred = group_nodes(&tx.data, tx.service());
     if !preferred.is_empty()

@@ -23,7 +23,7 @@ use super::previous::{Previous, lost_project, saved_read_only, unfinished_update
 use super::{differences, failed, options, require_local, stop, unclaimed, warn};
 use crate::args::compose_data::Backup as Args;
 use crate::attach::signals;
-use crate::client::{Payload, data};
+use crate::client::{Client, Payload, data};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
 use crate::deploy::cluster;
@@ -167,6 +167,15 @@ fn nothing_to_save(name: &str, target: &Path, stored: &ProjectFiles) -> CliError
     }))
 }
 
+/// The specs of the project's deployed and removed services, without one-off tasks.
+fn saved_specs(project: &Deployed, client: &Client) -> Result<Vec<ServiceSpec>, CliError> {
+    let mut specs = Vec::from_iter(project.services.iter().map(|it| it.spec.clone()));
+    specs.retain(|spec| !spec.kind().is_one_off());
+    let removed = cluster::removed_services(client, &project.name)?;
+    specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
+    Ok(specs)
+}
+
 impl Plan {
     /// `target` is the folder of the backup.
     fn new(
@@ -195,10 +204,7 @@ impl Plan {
         // A refusal must not keep the services stopped.
         stop::start_after_interruption(&project, &mut ctx.for_progress())?;
         let mut state = record.state()?;
-        let mut specs = Vec::from_iter(project.services.iter().map(|it| it.spec.clone()));
-        specs.retain(|spec| !spec.kind().is_one_off());
-        let removed = cluster::removed_services(&ctx.client, name)?;
-        specs.extend(removed.into_iter().filter(|spec| project.selects(key_of(spec))));
+        let specs = saved_specs(&project, &ctx.client)?;
         if stored.files.is_empty() || (specs.is_empty() && state.groups.is_empty()) {
             return Err(match loss {
                 Some(loss) => plain(loss.refusal(&ctx.client)),
