@@ -16,6 +16,7 @@ use skep_compose::stack::{Defaults, Stack};
 use skep_compose::translate::{clean, translate};
 use skep_model::problem::Problem;
 
+use super::restored_copy;
 use crate::error::{CliError, error_line, plain};
 use crate::message::{Names, with_own_names};
 
@@ -128,7 +129,11 @@ pub(crate) fn to_stack(
 pub(crate) fn load(options: &LoadOptions) -> Result<Project, CliError> {
     let (project, diagnostics) = load_silently(options)?;
     report(diagnostics)?;
-    project.ok_or_else(|| plain("cannot load the Compose files"))
+    let project = project.ok_or_else(|| plain("cannot load the Compose files"))?;
+    if options.files.iter().all(|file| file != STANDARD_INPUT) {
+        restored_copy::check_is_isolated(&project)?;
+    }
+    Ok(project)
 }
 
 /// Makes the later messages of the command use the names in the project's files.

@@ -32,6 +32,7 @@ pub(crate) mod one_off;
 pub(crate) mod options;
 pub(crate) mod plan;
 pub(crate) mod removal;
+pub(crate) mod restored_copy;
 pub(crate) mod revision;
 pub(crate) mod select;
 pub(crate) mod spec;

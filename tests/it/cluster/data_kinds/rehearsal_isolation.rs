@@ -133,3 +133,23 @@ services:
     site.run("compose down --volumes");
     assert!(site.path(PI1, "media").join("film").exists());
 }
+
+#[test]
+fn no_command_in_the_folder_of_a_copy_reaches_the_original() {
+    let mut site = Site::new(1);
+    let file = format!(
+        "name: blog\nvolumes: {{data: }}\nservices: {{db: {{{SERVER}, volumes: ['data:/data']}}}}"
+    );
+    deploy_and_save(&site, &file, "");
+    start_rehearsal(&mut site);
+    let options = "-p trial -f compose.yaml -f compose.restored.yaml";
+    assert_has(&site.fails("compose -f compose.yaml up -d"), &["restored copy", options]);
+
+    fs::remove_file(site.path(PI1, "~/trial/.env")).unwrap();
+    for line in ["compose down --volumes", "compose stop", "compose exec -T db rm /data/page"] {
+        assert_has(&site.fails(line), &["restored copy", options]);
+    }
+    site.run(&format!("compose {options} down --volumes"));
+    assert_eq!(site.run("service ls --format {{.Name}}").out, "blog_db\n");
+    assert_eq!(site.run("exec blog_db cat /data/page").out, "original");
+}

@@ -19,6 +19,7 @@ use super::files::Staged;
 use super::isolation::{all_services, has_generated_name, isolate};
 use super::override_file::OverrideFile;
 use super::targets::{Import, NodeView, Targets, redirected_source};
+use crate::deploy::restored_copy::{FILE_EXTENSION, FILE_STEM};
 use crate::error::{CliError, plain};
 use crate::images::inspect;
 
@@ -73,6 +74,7 @@ impl Overrides {
             for key in used_volumes.difference(&replaced_volumes) {
                 mounts.protect_read_only_volume(key, &mut overrides.output);
             }
+            overrides.output.merge(&["name"], &targets.project.into());
             isolate(file, &|key| image_ports(targets, key), &mut overrides.output);
         }
         Ok(overrides)
@@ -85,7 +87,7 @@ impl Overrides {
             return Ok(Vec::new());
         }
         let mut files = Vec::from_iter(file.files.iter().map(|path| staged.final_name(path)));
-        files.push(staged.add_file("compose.restored", "yaml", &self.output.text())?);
+        files.push(staged.add_file(FILE_STEM, FILE_EXTENSION, &self.output.text())?);
         staged.set_variable("COMPOSE_FILE", &files.join(":"))?;
         Ok(files)
     }
