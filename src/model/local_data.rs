@@ -73,7 +73,8 @@ pub fn parse_volume_name(name: &str, service: &str) -> Option<(String, u64)> {
 
 /// Whether a path in a container is meant for caches, logs or temporary files. A directory such as
 /// `/var/lib/db/log` is not, because it may hold a write-ahead log.
-fn is_disposable(path: &str) -> bool {
+#[must_use]
+pub fn is_disposable(path: &str) -> bool {
     const TREES: [&str; 5] = ["/run", "/tmp", "/var/log", "/var/run", "/var/tmp"];
     TREES.iter().any(|tree| std::path::Path::new(path).starts_with(tree))
         || path.split('/').any(|name| matches!(name, "cache" | ".cache"))

@@ -286,6 +286,30 @@ fn an_unfinished_revision_of_0_10_rolls_back() {
     });
 }
 
+#[test]
+fn the_first_update_of_an_older_service_keeps_its_image_volume() {
+    with_data_root(DATA_ROOT_0_10, |node| {
+        node.wait("the service web", || node.get("127.0.0.1:8080"));
+        let mount = "type=bind,src=/run/busybox,dst=/busybox,readonly";
+        let updates = [("changed", "--env-add=A=1"), ("forced", "--force")];
+        for (name, _) in updates {
+            let create = ["service", "create", "-d", "--no-resolve-image", "--name", name];
+            node.ok(&[&create[..], &["--mount", mount, "store:1"]].concat());
+            node.wait_running(name, 1);
+            node.ok(&["exec", name, "/busybox", "sh", "-c", "echo kept >/store/rows"]);
+        }
+        node.ok(&["upgrade", "--finalize"]);
+        for (name, flag) in updates {
+            let old = node.wait_running(name, 1).remove(0);
+            node.ok(&["service", "update", "-d", flag, name]);
+            node.wait("a new task", || {
+                (node.wait_running(name, 1)[0]["ID"] != old["ID"]).then_some(())
+            });
+            assert_eq!(node.ok(&["exec", name, "/busybox", "cat", "/store/rows"]), "kept");
+        }
+    });
+}
+
 fn assert_revision_runs(node: &Node, project: &str, port: u16, number: u32) {
     let page = node.wait(project, || node.get(&format!("127.0.0.1:{port}")));
     assert_eq!(page, "sales of 0.10.0\n");

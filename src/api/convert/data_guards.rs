@@ -26,10 +26,13 @@ pub(super) fn choose(written: &json::ServiceSpec, spec: &ServiceSpec, view: &Vie
     // A restart increments `force_update`, and is no change of the definition.
     let task = TaskSpec { force_update: current.task.force_update, ..spec.task.clone() };
     let changes_tasks = task != current.task;
+    // Outside a stack, every replacement of a task would discard its image volumes.
+    let replaces_tasks = spec.task != current.task || spec.endpoint != current.endpoint;
+    let needs_volume_guard = changes_tasks || (replaces_tasks && !current.may_keep_image_volumes());
     let had_keep =
         || super::service::spec(current, API_VERSION).task_template.on_disconnect == KEEP;
     DataGuards {
-        stays_with_volumes: current.data_guards.stays_with_volumes || changes_tasks,
+        stays_with_volumes: current.data_guards.stays_with_volumes || needs_volume_guard,
         fences_shared_storage: has_default_policy
             && (current.data_guards.fences_shared_storage || changes_tasks || had_keep()),
     }

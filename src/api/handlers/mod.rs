@@ -27,6 +27,7 @@ mod project_record;
 mod prune;
 mod registry_auth;
 mod service;
+mod service_adoption;
 mod service_check;
 mod service_data;
 mod service_image;

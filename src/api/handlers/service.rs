@@ -14,7 +14,7 @@ use skep_model::problem::Details;
 use skep_model::service::{DataGuards, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
-use super::{registry_auth, service_data, service_image, service_plan};
+use super::{registry_auth, service_adoption, service_data, service_image, service_plan};
 use crate::Api;
 use crate::convert;
 use crate::errors::ApiError;
@@ -114,7 +114,7 @@ pub(super) fn update(
 ) -> Result<Reply, ApiError> {
     let engine = api.engine.as_ref();
     let version = request.query.text("version");
-    let version = version.parse().map_err(|_nan| {
+    let mut version = version.parse().map_err(|_nan| {
         ApiError::invalid(format!("invalid service version '{version}': not a whole number"))
     })?;
     let rollback = is_rollback(request)?;
@@ -165,6 +165,8 @@ pub(super) fn update(
     if let Some(next) = spec.as_ref().map(|spec| spec.as_spec()) {
         check_task(&next.task, Some(&service.spec.task))?;
         warnings.extend(service_data::warnings(api, request, &view, Some(&service.spec), next)?);
+        version =
+            service_adoption::keep_image_volumes(api, request, &view, (service, version), next)?;
     }
     if service.spec.stopped && spec.as_ref().is_none_or(|it| it.as_spec().stopped) {
         let stack = label::STACK.get(&service.spec.labels).unwrap_or("PROJECT");

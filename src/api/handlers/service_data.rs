@@ -77,6 +77,12 @@ fn prevents_adoption(current: Option<&ServiceSpec>, spec: &ServiceSpec) -> bool 
     })
 }
 
+/// Whether the service has claimed a volume that keeps this path of its image.
+pub(super) fn is_claimed(view: &View, spec: &ServiceSpec, path: &str) -> bool {
+    let records = view.volumes.values().filter(|record| record.image_path == path);
+    records.flat_map(|it| &it.claims).any(|claim| claim.service == spec.name.as_str())
+}
+
 /// The warning for those of the image's `paths` that will start empty.
 pub(super) fn image_volumes_warning(
     view: &View,
@@ -96,11 +102,9 @@ pub(super) fn image_volumes_warning(
             paths.join(" and ")
         ).into());
     }
-    let is_claimed = |path: &String| {
-        let records = view.volumes.values().filter(|record| record.image_path == *path);
-        records.flat_map(|it| &it.claims).any(|claim| claim.service == spec.name.as_str())
-    };
-    let path = paths.iter().find(|path| prevents_adoption(current, spec) && !is_claimed(path))?;
+    let path = paths
+        .iter()
+        .find(|path| prevents_adoption(current, spec) && !is_claimed(view, spec, path))?;
     let service = &spec.name;
     let cause = format!(
         "the next task of service {service} starts with an empty {path}, and keeps it from then on"
