@@ -115,7 +115,7 @@ table inet {table} {{
 	}}
 	chain input {{
 		type filter hook input priority filter; policy accept;
-		iifname "{prefix}*" ip saddr @inner ct state new meta mark != {mark:#010x} counter drop
+		iifname "{prefix}*" ip saddr @inner ct state new meta mark != {mark:#010x} goto refuse
 		iifname "{prefix}*" iifgroup {NO_LINK_LOCAL_GROUP} meta mark != {mark:#010x} jump link_local
 	}}
 	chain mark_proxied {{
@@ -127,7 +127,7 @@ table inet {table} {{
     )
 }
 
-/// The chains that reject flows to link-local addresses.
+/// The chains that reject flows to link-local addresses, and those that leave an internal network.
 ///
 /// The original destination counts too, because the host may translate a link-local address to that
 /// of a local program. TCP gets a reset, because the kernel limits the rate of ICMP errors.
