@@ -16,7 +16,7 @@ use crate::deploy::load::{LoadOptions, parse_format};
 use crate::deploy::select::{check_keys, load_project};
 use crate::error::CliError;
 use crate::output::atomic_file::AtomicFile;
-use crate::output::table;
+use crate::output::{private_stdout, table};
 
 pub(super) fn run(
     args: &Config,
@@ -58,7 +58,7 @@ pub(super) fn run(
             written.map_err(|source| CliError::File { path, source })?;
             output.commit()
         }
-        None => ctx.print(&text),
+        None => private_stdout::restrict().and_then(|()| ctx.print(&text)),
     }
 }
 
