@@ -96,6 +96,7 @@ const TABLE: &[Row] = &[
     ("tasks/*/volumes", BOTH, [Rebuilt; 3]),
     ("tasks/*/exit", BOTH, [Ignored; 3]),
     ("tasks/*/went-down", BOTH, [Ignored; 3]),
+    ("tasks/*/stopped", BOTH, [Ignored; 3]),
     ("tasks/*/log/json.log", BOTH, [Ignored; 3]),
     ("tasks/*/upper/*", BOTH, [Ignored; 3]),
     // The other node has the image too.

@@ -185,6 +185,7 @@ fn a_move_onto_a_disk_with_a_fixed_owner_works_or_stops_nothing() {
     site.run("compose down");
     let source = Disk::mount(&site, PI1, NTFS, 80);
     fs::create_dir(source.files.join("data")).unwrap();
+    site.run("volume accept-disk ~/usb/data");
     start(&site, SERVICE);
     site.run("compose move pi2");
     assert_serves(&site, PI2, "first");
