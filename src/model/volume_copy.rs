@@ -152,10 +152,18 @@ impl Mismatch {
         if self != Self::Missing || !has_standby {
             return self.explain(name, node);
         }
-        Problem::new(format!("{} is no longer on {node}", name.describe())).about(name).mention(
-            "bring it back, or continue from its standby with",
-            format!("skep volume promote {}", name.argument()),
-        )
+        let argument = name.argument();
+        Problem::new(format!("{} is no longer on {node}", name.describe()))
+            .about(name)
+            .mention(
+                "bring it back, for example from the volume that",
+                format!("skep volume restore --into rescued {argument}"),
+            )
+            .mention(
+                " creates. Or give up the newest writes of its whole group, and continue from its \
+                 standby with",
+                format!("skep volume promote {argument}"),
+            )
     }
 
     /// The cause and the remedy, for a task's status. [`super::status`] decodes the cause.
@@ -166,7 +174,10 @@ impl Mismatch {
         let problem = match self {
             Self::Missing if name.is_bind() => {
                 Problem::new(format!("{data} is no longer on {node}"))
-                    .mention("bring it back, import a backup with", command("import"))
+                    .mention(
+                        "bring it back or mount its disk, import a backup with",
+                        command("import"),
+                    )
                     .mention(", create it there to start empty, or run", command("release"))
             }
             Self::Missing => Problem::new(format!("{data} is no longer on {node}"))

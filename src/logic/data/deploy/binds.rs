@@ -122,7 +122,11 @@ impl Planner<'_> {
             }
             // The claims of a held service may be older than its data.
             let old = service.old.as_ref().filter(|old| hold_reason(&old.service).is_none());
-            if !found.is_in_use || old.is_none_or(|old| !old.lists(path)) {
+            // A running container keeps a deleted file of the folder, but its successor would wait.
+            let is_lost = service.is_relative(path)
+                && !service.context.is_skipped
+                && node.is_some_and(|node| self.has_vanished(path, node));
+            if is_lost || !found.is_in_use || old.is_none_or(|old| !old.lists(path)) {
                 match node.filter(|node| is_written && self.starts_afresh(found, *node)) {
                     Some(node) => plan.claims.push(self.renew_claim(found, node)),
                     None => self.check_new_bind(found, node, away.is_some()),
