@@ -47,8 +47,14 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     let payload = serde_json::to_vec(&project).map_err(|it| ApiError::invalid(it.to_string()))?;
     let old = view.project_files.iter().find(|it| it.name == name);
     if !project.files.is_empty() {
-        let old = old.and_then(|it| crate::request::decode_json(&it.payload).ok());
-        record_folder(engine, &view, &name, &project, old.as_ref())?;
+        let old: Option<ProjectFiles> =
+            old.and_then(|it| crate::request::decode_json(&it.payload).ok());
+        // A failed deploy leaves the folder of the last successful one as the current one.
+        let is_failure = project.failed_deploy.is_some()
+            && old.iter().all(|old| old.failed_deploy != project.failed_deploy);
+        if !is_failure {
+            record_folder(engine, &view, &name, &project, old.as_ref())?;
+        }
     }
     let command = match old {
         old if project.files.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),

@@ -117,6 +117,9 @@ pub struct Build {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "checkout", note = "PROJECT")]
 pub struct Checkout {
+    /// write the files of a later deploy that has changed services and then failed
+    #[argh(switch)]
+    pub failed: bool,
     /// replace files that differ
     #[argh(switch)]
     pub force: bool,

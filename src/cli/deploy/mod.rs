@@ -26,6 +26,7 @@ pub(crate) mod apply;
 pub(crate) mod build;
 pub(crate) mod cluster;
 pub(crate) mod deployed;
+pub(crate) mod failed_deploy;
 pub(crate) mod input_files;
 pub(crate) mod load;
 pub(crate) mod one_off;

@@ -30,6 +30,21 @@ engine! {
             shell_variables: Vec<String>,
             /// The command was `stack deploy`. A manager of release 0.10.0 drops this field.
             is_stack: bool,
+            failed_deploy: Option<FailedDeploy>,
+        }
+    }
+
+    /// A deploy after the last successful one, which has changed some services before it failed.
+    FailedDeploy {
+        always {
+            /// The full names of the services that run its definitions.
+            services: Vec<String>,
+            /// The manager to which it was sent.
+            node_id: String = "NodeID",
+            directory: String,
+            options: Vec<String>,
+            /// Empty if they do not fit beside the files of the successful deploy.
+            files: Vec<ProjectFile>,
         }
     }
 
@@ -181,12 +196,20 @@ mod tests {
     fn the_files_of_a_stack_have_a_golden_text() {
         let file =
             ProjectFile { path: "/app/.env".into(), data: "QT0x".into(), is_executable: false };
+        let failed_deploy = Some(FailedDeploy {
+            services: vec!["shop_web".into()],
+            node_id: "n1".into(),
+            directory: "/app".into(),
+            options: Vec::new(),
+            files: vec![file.clone()],
+        });
         let files = ProjectFiles {
             directory: "/app".into(),
             options: vec!["-p".into(), "shop".into()],
             files: vec![file],
             shell_variables: Vec::new(),
             is_stack: true,
+            failed_deploy,
         };
         expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
             .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));

@@ -15,6 +15,7 @@ use crate::args::compose::Checkout;
 use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::deploy::apply::project_files;
+use crate::deploy::failed_deploy;
 use crate::deploy::input_files::{is_lost, local_paths};
 use crate::error::{CliError, plain, report};
 use crate::output::atomic_file::AtomicFile;
@@ -27,10 +28,16 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(Problem::new("name a project").run("see", "skep compose ls")));
     }
     let route = project_files::path(&args.project);
-    let project: ProjectFiles = ctx.client.get(&route)?;
+    let mut project: ProjectFiles = ctx.client.get(&route)?;
     if args.forget {
         ctx.client.post(&route, &ProjectFiles::default())?;
         return ctx.print_line(&args.project);
+    }
+    if args.failed {
+        project = failed_deploy::files(&args.project, project)?;
+    } else if let Some(failed) = &project.failed_deploy {
+        let output = args.output.as_ref().map(|it| format!(" -o {}", argument(it)));
+        ctx.warn(&failed_deploy::explain(&args.project, failed, &output.unwrap_or_default()))?;
     }
     let folder = args.output.as_ref().unwrap_or(&project.directory);
     let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
@@ -76,15 +83,7 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             false => format!("WARNING: {path:?} changes the project: add --force to set it aside."),
         });
     }
-    if args.force && folder == Path::new(&project.directory) {
-        // The folder is current again, so a deploy from it replaces no newer files.
-        ctx.client.post(&route, &project)?;
-    } else {
-        // A later deploy from elsewhere then makes this folder outdated.
-        let change =
-            ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
-        report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
-    }
+    mark_current(args, &project, &folder, ctx)?;
     notes.push(format!(
         "The project was deployed with '{}' in {}.",
         deploy_command(&project),
@@ -94,6 +93,25 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }
     notes.iter().try_for_each(|it| ctx.print_error(&escape::single_line(it)))
+}
+
+/// Records that the folder has the project's current files.
+fn mark_current(
+    args: &Checkout,
+    project: &ProjectFiles,
+    folder: &Path,
+    ctx: &Context,
+) -> Result<(), CliError> {
+    if args.force && !args.failed && folder == Path::new(&project.directory) {
+        // The folder is current again, so a deploy from it replaces no newer files.
+        ctx.client.post(&project_files::path(&args.project), project)?;
+    } else {
+        // A later deploy from elsewhere then makes this folder outdated.
+        let change =
+            ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
+        report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
+    }
+    Ok(())
 }
 
 fn content_of(file: &ProjectFile) -> Result<Vec<u8>, CliError> {

@@ -20,7 +20,7 @@ use crate::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy
 use crate::deploy::select::{full_names, load_stack, position};
 use crate::deploy::spec::container;
 use crate::deploy::wait::paused;
-use crate::deploy::{self, cluster, deploy, input_files, revision};
+use crate::deploy::{self, cluster, deploy, failed_deploy, input_files, revision};
 use crate::error::{CliError, plain};
 
 pub(super) fn for_create(args: Create) -> Up {
@@ -62,6 +62,11 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     }
     let record = check_record(args, &stack.name, (&stored, revision), ctx)?;
     input_files::check(&project, &files, last_deploy.as_ref(), args.trust_folder, ctx)?;
+    if let Some(last_deploy) = &last_deploy
+        && !args.trust_folder
+    {
+        failed_deploy::check_not_undone(&stack.name, &stored, last_deploy, &ctx.client)?;
+    }
     let is_recorded = last_deploy.as_ref() == Some(&stored)
         && record.as_ref().is_some_and(|state| project_files::is_last_folder(&stored, state));
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;

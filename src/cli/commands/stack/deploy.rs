@@ -6,6 +6,7 @@ use skep_model::engine::project::ProjectFiles;
 use crate::args::stack::Deploy;
 use crate::context::Context;
 use crate::deploy::apply::project_files;
+use crate::deploy::failed_deploy;
 use crate::deploy::load::{self, LoadOptions};
 use crate::deploy::options::{DeployOptions, Goal};
 use crate::deploy::{deploy, input_files};
@@ -29,6 +30,9 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     let mut read = ProjectFiles { is_stack: true, ..project_files::collect(&project, &files) };
     if let Some(last_deploy) = &last_deploy {
         input_files::keep_unread_files(&mut read, last_deploy, &project);
+        if !args.trust_folder {
+            failed_deploy::check_not_undone(&stack.name, &read, last_deploy, &ctx.client)?;
+        }
     }
     // The managers keep the files of a limited number of projects. A stack that consists of one file
     // cannot lose a file unnoticed, so it needs no record.

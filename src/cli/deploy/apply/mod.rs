@@ -25,11 +25,11 @@ use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
-use super::revision;
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
+use super::{failed_deploy, revision};
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, report};
 use crate::images::move_tags;
 use crate::json_progress::{Action, Resource};
 use crate::live_view::Mark;
@@ -66,8 +66,7 @@ pub(super) fn apply(
         addresses::attach(&plan.addresses, &ctx.client, &mut plan.services)?;
     }
     // The services that run need their standbys even if another has failed.
-    let rollout = Rollout::new(&plan, options).run(ctx, observer);
-    let rollout = rollout.and_then(|()| record_success(&plan.stack, options, ctx));
+    let rollout = roll_out(&plan, options, ctx, observer);
     // Another node's tag would otherwise undo the change at the next deploy from there.
     let moved = plan.services.iter().filter(|it| it.moves_tag && rollout.is_ok());
     move_tags(&moved.map(|it| image_of(&it.desired.spec)).collect(), ctx);
@@ -80,6 +79,23 @@ pub(super) fn apply(
     }
     rollout.and(standbys)?;
     plan.obsolete.iter().try_for_each(|version| version.apply(ctx))
+}
+
+/// Writes the services, and records the outcome with the project's files.
+fn roll_out(
+    plan: &Plan,
+    options: &DeployOptions,
+    ctx: &mut Context,
+    observer: Observer<'_>,
+) -> Result<(), CliError> {
+    let mut rollout = Rollout::new(plan, options);
+    let result = rollout.run(ctx, observer);
+    if result.is_err()
+        && let Some(files) = &options.files
+    {
+        report(failed_deploy::record(&plan.stack, files, rollout.changed_services(), ctx));
+    }
+    result.and_then(|()| record_success(&plan.stack, options, ctx))
 }
 
 /// Records the input files and the revision of the version that runs now.

@@ -76,6 +76,7 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         files,
         shell_variables: shell_variables.cloned().collect(),
         is_stack: false,
+        failed_deploy: None,
     }
 }
 
@@ -145,9 +146,14 @@ pub(crate) fn is_last_folder(files: &ProjectFiles, state: &ProjectState) -> bool
     })
 }
 
+/// The bytes of the files, without those of a failed deploy.
+pub(crate) fn size(project: &ProjectFiles) -> usize {
+    project.files.iter().map(|it| it.data.len() / 4 * 3).sum()
+}
+
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.
 pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Result<(), CliError> {
-    if project.files.iter().map(|it| it.data.len() / 4 * 3).sum::<usize>() > FILES_BYTES_MAX {
+    if size(project) > FILES_BYTES_MAX {
         ctx.print_error(&format!(
             "WARNING: the managers do not keep this project's files, which exceed {} KiB: keep a copy on another machine",
             FILES_BYTES_MAX >> 10

@@ -73,7 +73,11 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    pub(crate) fn run(mut self, ctx: &mut Context, observer: Observer<'_>) -> Result<(), CliError> {
+    pub(crate) fn run(
+        &mut self,
+        ctx: &mut Context,
+        observer: Observer<'_>,
+    ) -> Result<(), CliError> {
         let before = match &self.plan.unchanged {
             Some(snapshot) => snapshot.clone(),
             None => Snapshot::fetch(&ctx.client, &self.plan.stack)?,
@@ -118,6 +122,16 @@ impl<'a> Rollout<'a> {
         self.report_node_warnings(ctx)?;
         self.excuse_optional(ctx)?;
         self.result(&snapshot)
+    }
+
+    /// The services that the rollout has given a new definition, and that work with it.
+    pub(crate) fn changed_services(&self) -> Vec<String> {
+        let works = |it: &Progress| it.converged && it.failure.is_none();
+        let changed = self.plan.services.iter().filter(|service| {
+            (service.current.is_none() || service.changes_definition())
+                && self.progress.get(service.name()).is_some_and(works)
+        });
+        changed.map(|service| service.name().to_owned()).collect()
     }
 
     fn run_hooks(&mut self, ctx: &mut Context, before: &Snapshot) -> Result<(), CliError> {

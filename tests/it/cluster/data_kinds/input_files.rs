@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::fixture::{PI1, Site};
+use super::fixture::{PI1, PI2, Site};
 use super::project_commands::assert_has;
 use crate::node::CommandOutput;
 
@@ -223,4 +223,56 @@ fn a_restored_backup_starts_without_the_files_of_a_later_deploy() {
     assert_password(&site, "secret");
     remove(&site, ".env");
     assert_refused(&site, UP, ".env");
+}
+
+#[test]
+fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
+    let mut site = Site::new(1);
+    let write = |site: &Site, key: &str, script: &str| {
+        let file = format!(
+            "name: app\nservices:\n  db: {{image: plain, pull_policy: never, environment: [KEY={key}]}}\n  \
+             import: {{image: plain, pull_policy: never, command: [sh, -c, '{script}']}}\n"
+        );
+        site.put(PI1, "~/app/compose.yaml", &file);
+    };
+    write(&site, "old", "true");
+    site.run(UP);
+    write(&site, "new", "exit 3");
+    site.fails(UP);
+    site.fails(UP);
+    assert_password(&site, "new");
+
+    fs::create_dir(site.path(PI1, "~/other")).unwrap();
+    site.folder = "other";
+    let warning = site.run("compose checkout -o . app").err;
+    assert_has(&warning, &["a later deploy has changed app_db before it failed"]);
+    let refusal = site.fails(UP);
+    assert_password(&site, "new");
+    site.follow(&refusal, "compose checkout --failed");
+    let files = ["app", "other"].map(|it| site.path(PI1, &format!("~/{it}/compose.yaml")));
+    assert_eq!(fs::read(&files[0]).unwrap(), fs::read(&files[1]).unwrap());
+
+    // In the folder of the failed deploy, the old files undo it.
+    site.folder = "app";
+    write(&site, "old", "true");
+    site.run(UP);
+    assert_password(&site, "old");
+    assert_has(&site.fails("compose checkout --failed app"), &["no files of a failed deploy"]);
+}
+
+#[test]
+fn a_lost_file_of_a_bind_stops_a_deploy_and_comes_back_from_the_standby() {
+    let site = Site::new(2);
+    site.compose_file(&["db: image: plain, volumes: ['data:/data', './app.conf:/app.conf:ro']"]);
+    site.put(PI1, "~/app/app.conf", "port 80\n");
+    site.run(UP);
+    site.run("compose standby add");
+    remove(&site, "app.conf");
+    let refusal = site.fails(UP);
+    site.run(&site.remedy(&refusal, "volume restore", "~/app/app.conf"));
+    let mut rescued = fs::read_dir(site.path(PI2, "rescued")).unwrap();
+    let copy = fs::read_to_string(rescued.next().unwrap().unwrap().path()).unwrap();
+    assert_eq!(copy, "port 80\n");
+    site.put(PI1, "~/app/app.conf", &copy);
+    site.run(UP);
 }
