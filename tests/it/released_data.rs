@@ -73,7 +73,21 @@ fn extract(archive: &str, dir: &Path) {
 
 /// The API's responses at the time of the recording, by path.
 fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
-    serde_json::from_slice(&fs::read(node.dir.join("responses.json")).unwrap()).unwrap()
+    let mut recorded: Value =
+        serde_json::from_slice(&fs::read(node.dir.join("responses.json")).unwrap()).unwrap();
+    recorded.as_object_mut().unwrap().values_mut().for_each(apply_source_default);
+    serde_json::from_value(recorded).unwrap()
+}
+
+/// Up to 0.10.0, a port without `Source` had the gateway's address. It now has the client's.
+fn apply_source_default(service: &mut Value) {
+    for pointer in ["/Spec/EndpointSpec/Ports", "/Endpoint/Spec/Ports", "/Endpoint/Ports"] {
+        let ports = service.pointer_mut(pointer).and_then(Value::as_array_mut);
+        for port in ports.into_iter().flatten() {
+            port["Source"] =
+                if port["Source"] == "client" { Value::Null } else { "gateway".into() };
+        }
+    }
 }
 
 fn assert_intact(node: &Node) {

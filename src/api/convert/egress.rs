@@ -162,7 +162,7 @@ mod tests {
                 parse(request(allow, &[], &[80]), &view(cluster_level, node_level)).unwrap();
             let case = format!("levels {cluster_level} and {node_level}, {allow:?}");
             assert_eq!(spec.task.container.options.restrict_egress, expected, "{case}");
-            assert_eq!(required_level(&spec) == 14, expected, "{case}");
+            assert_eq!(required_level(&spec.task) == 14, expected, "{case}");
         }
     }
 

@@ -150,14 +150,8 @@ pub(super) fn update(
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;
         let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
         let current = Some(&service.spec);
-        Some(Box::new(service_plan::claim_data(
-            engine,
-            request,
-            &view,
-            current,
-            spec,
-            &mut warnings,
-        )?))
+        let spec = service_plan::claim_data(engine, request, &view, current, spec, &mut warnings)?;
+        Some(Box::new(spec))
     };
     let next = spec.as_ref().map(|spec| spec.as_spec()).or(service.previous_spec.as_deref());
     warnings.extend(next.and_then(|spec| start_first_warning(&view, spec)));

@@ -220,9 +220,9 @@ fn a_task_follows_its_device_without_a_manager() {
     for (service, _) in services {
         wait_for_error(manager, service, "waiting for device");
     }
-    // This shows that the leader knows of the missing device.
+    // This shows that the leader knows of the missing device. The bind must not pin the new task.
     manager.wait("a new task has no node", || {
-        devices.create_service(manager, "new", "meter", &[]);
+        devices.create_service(manager, "new", "meter", &["--label=skep.shared-binds=true"]);
         let tasks = manager.ok(&["service", "ps", "--no-trunc", "new"]);
         manager.ok(&["service", "rm", "new"]);
         tasks.contains("device not available on 2 nodes").then_some(())

@@ -105,7 +105,7 @@ fn a_sole_manager_with_a_full_disk_lets_the_user_free_space() {
 fn a_sole_manager_with_a_full_disk_says_why_a_task_is_not_replaced() {
     let node = Node::start_on_small_disk(DISK_BYTES);
     node.ok(&["init", "--advertise-addr", "127.0.0.1"]);
-    let project = Project::new(&node, " {web: *box}");
+    let project = Project::new(&node, " {web: {<<: *box, restart: always}}");
     project.ok("up -d");
     let (ballast, container) = (node.data_root().join("ballast"), project.ok("ps -q"));
     node.fill_disk(&ballast);

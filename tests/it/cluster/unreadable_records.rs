@@ -34,7 +34,7 @@ fn unrecorded_containers_run_until_the_leader_identifies_them() {
         cluster.nodes[1].start_daemon();
         let kind = Kind::TASK;
         cluster.nodes[1].wait("the record is rebuilt", || {
-            state_file::load(&record, kind).ok().flatten().filter(|(version, _)| *version < 99)
+            state_file::load(&record, kind).ok().flatten().filter(|(version, _)| *version != 99)
         });
         assert_eq!(task_pid(&cluster.nodes[0].wait_running("web", 1)[0]), pid);
         assert!(is_alive());

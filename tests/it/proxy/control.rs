@@ -257,7 +257,7 @@ fn a_shutdown_reaches_a_proxy_that_drains() {
         assert!(is_running(first));
         proxy.dataplane.take().unwrap().shutdown(false).unwrap();
         eventually("the first proxy exits", || !is_running(first));
-        assert!(open.read(&mut [0]).is_ok_and(|n| n == 0) || open.read(&mut [0]).is_err());
+        assert_eq!(open.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     });
 }
 

@@ -105,6 +105,7 @@ fn a_standby_of_lost_data_suggests_its_promotion_once() {
     swarm.describe(1, Vec::new(), &[]);
     let problem = swarm.standby_plan().round_problem.unwrap();
     assert_eq!(problem.cause, "volume \"data\" is no longer on pi1");
-    assert_eq!(Vec::from_iter(problem.commands()), ["skep volume promote data"]);
+    let expected = ["skep volume restore --into rescued data", "skep volume promote data"];
+    assert_eq!(Vec::from_iter(problem.commands()), expected);
     assert_eq!(swarm.0.task("db.1").status.error(), problem);
 }

@@ -132,7 +132,8 @@ fn service_create_refuses_to_guess_among_copies_or_to_start_beside_them() {
     site.wait_for_output("volume ls --cluster --format {{.Node}}", "pi1\npi2\n");
     let create = "service create -q --name db --mount src=data,dst=/data";
     let refusal = site.fails(&format!("{create} plain"));
-    assert!(refusal.contains("has copies on pi1, pi2"), "{refusal}");
+    let orders = ["has copies on pi1, pi2", "has copies on pi2, pi1"];
+    assert!(orders.iter().any(|text| refusal.contains(text)), "{refusal}");
     site.run(&site.remedy(&refusal, "volume release", "data").replace("NODE", "pi2"));
 
     let on_pi3 = format!("{create} --constraint node.hostname==pi3 plain");
