@@ -111,6 +111,17 @@ generate_load() {
   done
 }
 
+# Copies the services or tasks of a node's response. Up to 0.10.0, a response omitted link-local access and
+# the gateway as a port's source, because they were the defaults.   usage: with_former_defaults NODE
+with_former_defaults() {
+  if [ "$("$swarm_dir/$1/skep" --feature-level 2>/dev/null)" = "$new_level" ]; then
+    cat
+    return
+  fi
+  jq 'walk(if type != "object" then . elif .ContainerSpec then .ContainerSpec.AllowLinkLocal = true
+    elif .PublishMode == "ingress" then .Source = "gateway" else . end)'
+}
+
 # Prints everything that an upgrade must not change, from every node that holds it.
 state() {
   local n pid
@@ -121,10 +132,11 @@ state() {
       .Spec.TaskDefaults //= {} | .Spec.EncryptionConfig //= {AutoLockManagers: false}'
     api_of "$n" /nodes | jq -S 'map({ID, Spec})'
     api_of "$n" /networks/back | jq -S 'del(.Containers)'
-    api_of "$n" /services/web | jq -S .
-    api_of "$n" /services/front | jq -S '.Endpoint.VirtualIPs |= .[-1:]'
-    api_of "$n" /services/db | jq -S .
-    application_tasks "$n" | jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
+    api_of "$n" /services/web | with_former_defaults "$n" | jq -S .
+    api_of "$n" /services/front | with_former_defaults "$n" | jq -S '.Endpoint.VirtualIPs |= .[-1:]'
+    api_of "$n" /services/db | with_former_defaults "$n" | jq -S .
+    application_tasks "$n" | with_former_defaults "$n" |
+      jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
   done
   for n in "${nodes[@]}"; do
     api_of "$n" /volumes | jq -S .
@@ -524,8 +536,14 @@ YAML
     [ "$(stack_tasks)" = "$tasks" ] || die "a deploy has replaced a task after the upgrade of pi$step"
   done
   on 1 upgrade --finalize
+  [ "$(stack_tasks)" = "$tasks" ] || die "the new level has replaced a task"
+  # The first deploy at level 14 applies the new defaults, which needs new tasks.
   deploy_stack "$NEW" 1 >/dev/null
-  [ "$(stack_tasks)" = "$tasks" ] || die "a deploy has replaced a task at the new level"
+  api_of 1 /services/app_db | jq -e '.Spec.TaskTemplate.ContainerSpec.AllowLinkLocal == null' >/dev/null ||
+    die "a deploy has kept the former default"
+  tasks=$(stack_tasks)
+  deploy_stack "$NEW" 1 >/dev/null
+  [ "$(stack_tasks)" = "$tasks" ] || die "a repeated deploy has replaced a task at the new level"
   on 1 volume move "$swarm_dir/files" pi3 >/dev/null
   on 1 exec app_db.1 /bin/busybox test -e /files/kept || die "the bind has lost its file"
 }
