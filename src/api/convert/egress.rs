@@ -13,7 +13,7 @@ use super::validate::invalid;
 use crate::errors::ApiError;
 
 /// The value of `AllowLinkLocal` in responses.
-pub(super) fn allow_link_local(task: &TaskSpec) -> Option<bool> {
+pub(crate) fn allow_link_local(task: &TaskSpec) -> Option<bool> {
     (task.has_own_network() && !task.container.options.restrict_egress).then_some(true)
 }
 

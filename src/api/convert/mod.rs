@@ -10,7 +10,7 @@ mod container_network;
 mod container_options;
 pub(crate) mod container_spec;
 mod data_guards;
-mod egress;
+pub(crate) mod egress;
 pub(crate) mod extensions;
 pub(crate) mod image;
 pub(crate) mod network;

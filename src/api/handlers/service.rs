@@ -11,7 +11,7 @@ use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
 use skep_model::problem::Details;
-use skep_model::service::{DataGuards, Service, TaskSpec};
+use skep_model::service::{DataGuards, RESTRICT_EGRESS_LEVEL, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
 use super::{registry_auth, service_adoption, service_data, service_image, service_plan};
@@ -106,6 +106,34 @@ fn is_rollback(request: &ApiRequest<'_>) -> Result<bool, ApiError> {
     }
 }
 
+/// Copies the settings that the client does not know from `service` into the spec of its `body`.
+///
+/// # Errors
+/// If the client is an older skep command that would remove one.
+fn preserve_unknown_settings(
+    request: &ApiRequest<'_>,
+    body: &[u8],
+    view: &View,
+    service: &Service,
+    requested: &mut ServiceSpec,
+) -> Result<(), ApiError> {
+    // skep's own CLI knows the extensions and removes one by omitting it.
+    if !request.is_from_skep() {
+        let sent = decode_json(body)?;
+        convert::extensions::preserve(requested, &sent, &service.spec, request.version);
+        convert::extensions::preserve_addresses(requested, &sent, &service.spec, &view.networks);
+    } else if client_level_for(service) > request.client_level() {
+        return Err(ApiError::invalid(
+            "the service has settings that this older skep command would remove: upgrade it",
+        ));
+    } else if request.client_level() < RESTRICT_EGRESS_LEVEL
+        && let Some(container) = &mut requested.task_template.container_spec
+    {
+        container.allow_link_local = convert::egress::allow_link_local(&service.spec.task);
+    }
+    Ok(())
+}
+
 /// `POST /services/{id}/update`.
 pub(super) fn update(
     api: &Api,
@@ -126,26 +154,7 @@ pub(super) fn update(
     let spec = if rollback {
         None
     } else {
-        // skep's own CLI knows the extensions and removes one by omitting it.
-        if !request.is_from_skep() {
-            let sent = decode_json(&body)?;
-            convert::extensions::preserve(
-                &mut requested_spec,
-                &sent,
-                &service.spec,
-                request.version,
-            );
-            convert::extensions::preserve_addresses(
-                &mut requested_spec,
-                &sent,
-                &service.spec,
-                &view.networks,
-            );
-        } else if client_level_for(service) > request.client_level() {
-            return Err(ApiError::invalid(
-                "the service has settings that this older skep command would remove: upgrade it",
-            ));
-        }
+        preserve_unknown_settings(request, &body, &view, service, &mut requested_spec)?;
         let template = &mut requested_spec.task_template;
         warnings = service_image::resolve(api, request, &view, Some(service), template)?;
         let spec = convert::service_request::parse(requested_spec, &view, &mut warnings)?;
@@ -203,10 +212,11 @@ fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiErro
 }
 
 /// The feature level that a client needs to send the service's spec back whole. The data guards do
-/// not count, because no client sends them.
+/// not count, because no client sends them. Neither does the default restriction of egress.
 fn client_level_for(service: &Service) -> u32 {
     let mut spec = service.spec.clone();
     spec.data_guards = DataGuards::default();
+    spec.task.container.options.restrict_egress = false;
     required_level(&spec)
 }
 
