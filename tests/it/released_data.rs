@@ -313,7 +313,7 @@ fn the_first_update_of_an_older_service_keeps_its_image_volume() {
             node.ok(&["exec", name, "/busybox", "sh", "-c", "echo kept >/store/rows"]);
         }
         node.ok(&["upgrade", "--finalize"]);
-        for (name, flag) in updates {
+        for (name, flag) in updates.into_iter().chain([("forced", "--rollback")]) {
             let old = node.wait_running(name, 1).remove(0);
             node.ok(&["service", "update", "-d", flag, name]);
             node.wait("a new task", || {

@@ -38,14 +38,15 @@ pub(super) fn record(
     project_files::store(project, &record, ctx)
 }
 
-/// Refuses to deploy the recorded files from another folder than that of the failed deploy. In that
+/// Refuses to use the recorded files in another folder than that of the failed deploy. In that
 /// folder, the same files mean that the user has undone the change.
 pub(crate) fn check_not_undone(
     project: &str,
     files: &ProjectFiles,
-    record: &ProjectFiles,
+    record: Option<&ProjectFiles>,
     client: &Client,
 ) -> Result<(), CliError> {
+    let Some(record) = record else { return Ok(()) };
     let Some(failed) = &record.failed_deploy else { return Ok(()) };
     if record.checksum() != files.checksum()
         || (failed.directory == files.directory
@@ -54,7 +55,7 @@ pub(crate) fn check_not_undone(
         return Ok(());
     }
     let problem = explain(project, failed, &format!(" -o {}", argument(&files.directory)));
-    Err(plain(problem.followed_by("\n", "To undo that deploy, add --trust-folder.".into())))
+    Err(plain(problem.followed_by("\n", "To undo it, deploy once with --trust-folder.".into())))
 }
 
 /// Says that the recorded files are older than the services. `output` is the `-o` of the checkout.

@@ -316,7 +316,7 @@ impl Manager {
 
     /// Marks the service as rolling back, and takes its previous spec.
     fn start_rollback(&self, service: &mut Service, now: Now) -> Result<ServiceSpec, CommandError> {
-        let previous = service.previous_spec.take().ok_or_else(|| {
+        let previous = service.rollback_target().ok_or_else(|| {
             CommandError::Invalid(
                 format!(
                     "rpc error: code = FailedPrecondition desc = service {} does not have a \
@@ -327,13 +327,14 @@ impl Manager {
             )
         })?;
         self.check_rollback_files(&previous.task.container)?;
+        service.previous_spec = None;
         service.update_status = previous.schedule.is_none().then(|| UpdateStatus {
             state: UpdateState::RollbackStarted,
             started: Some(now.wall),
             completed: None,
             message: "manually requested rollback".to_owned(),
         });
-        Ok(*previous)
+        Ok(previous)
     }
 
     /// Writes one object.

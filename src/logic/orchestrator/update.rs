@@ -482,7 +482,7 @@ fn restore_previous_spec(
         return Ok(());
     }
     let service = tx.service();
-    let spec = service.previous_spec.clone().ok_or("there is no previous spec")?;
+    let spec = service.rollback_target().ok_or("there is no previous spec")?;
     allocator::check_networks(tx.store, &spec).map_err(|error| error.to_string())?;
     let store = tx.store;
     allocator::fixed::check(
@@ -502,7 +502,7 @@ fn restore_previous_spec(
     }
     let service = tx.service_mut();
     service.vips = allocator::fixed::vips_after_update(service, &spec);
-    service.spec = *spec;
+    service.spec = spec;
     service.previous_spec = None;
     service.ports = ports;
     service.spec_version = index;

@@ -59,6 +59,17 @@ pub struct Service {
     pub vips: Vec<Address>,
 }
 
+impl Service {
+    /// The spec that a rollback installs. It keeps the guard of the volumes, because the service
+    /// would otherwise start without the image volumes that it has kept since the previous spec.
+    #[must_use]
+    pub fn rollback_target(&self) -> Option<ServiceSpec> {
+        let mut spec = self.previous_spec.as_deref()?.clone();
+        spec.data_guards.stays_with_volumes |= self.spec.data_guards.stays_with_volumes;
+        Some(spec)
+    }
+}
+
 /// The current run of a job (swarmkit `api/objects.proto` JobStatus).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {

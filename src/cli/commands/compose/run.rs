@@ -20,7 +20,7 @@ use crate::deploy::one_off::{self, Session};
 use crate::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
 use crate::deploy::select::{load_stack, position};
 use crate::deploy::wait::{is_idle, replicas};
-use crate::deploy::{cluster, deploy, input_files};
+use crate::deploy::{cluster, deploy, failed_deploy, input_files};
 use crate::error::{CliError, report};
 
 /// A project keeps this many exited containers without a name. Older ones are removed.
@@ -67,6 +67,8 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
     project_files::check_not_restoring(&stack.name, &state, "")?;
     let last_deploy = project_files::fetch(&stack.name, &ctx.client)?;
     input_files::check(&project, &files, last_deploy.as_ref(), false, ctx)?;
+    let read = project_files::collect(&project, &files);
+    failed_deploy::check_not_undone(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
     let index = position(&stack, &args.words[0])?;
     let service = &stack.services[index];

@@ -30,9 +30,9 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     let mut read = ProjectFiles { is_stack: true, ..project_files::collect(&project, &files) };
     if let Some(last_deploy) = &last_deploy {
         input_files::keep_unread_files(&mut read, last_deploy, &project);
-        if !args.trust_folder {
-            failed_deploy::check_not_undone(&stack.name, &read, last_deploy, &ctx.client)?;
-        }
+    }
+    if !args.trust_folder {
+        failed_deploy::check_not_undone(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
     }
     // The managers keep the files of a limited number of projects. A stack that consists of one file
     // cannot lose a file unnoticed, so it needs no record.

@@ -6,7 +6,7 @@ use skep_model::data_name::DataName;
 use skep_model::engine::standby::{RestorePoint, Standby};
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
 
 use super::{PATH, ask, fetch, find, names, node_id, normalize, services, watch};
@@ -147,6 +147,14 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
             args.allow_damaged
         );
         points.client.post_within::<String>(&path, COPY_TIMEOUT_SECS)?;
+        let on_node = if node == Some("self") {
+            String::new()
+        } else {
+            format!(" --node {}", argument(&points.node))
+        };
+        ctx.print_error(&escape::single_line(&format!(
+            "To get its files here, run 'skep volume export{on_node} -o {new}.tar {new}'."
+        )))?;
         return ctx.print_line(new);
     }
     let standby = find_history(&ctx.client, &name, node)?;

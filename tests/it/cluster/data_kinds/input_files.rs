@@ -1,8 +1,9 @@
 //! A deploy or a backup refuses if it lacks a file that the running version has read.
 
 use std::fs;
+use std::process::Command;
 
-use super::fixture::{PI1, PI2, Site};
+use super::fixture::{PI1, Site};
 use super::project_commands::assert_has;
 use crate::node::CommandOutput;
 
@@ -246,6 +247,9 @@ fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
     site.folder = "other";
     let warning = site.run("compose checkout -o . app").err;
     assert_has(&warning, &["a later deploy has changed app_db before it failed"]);
+    for line in [BACKUP, "compose run -T --rm db true"] {
+        assert_has(&site.fails(line), &["a later deploy has changed"]);
+    }
     let refusal = site.fails(UP);
     assert_password(&site, "new");
     site.follow(&refusal, "compose checkout --failed");
@@ -269,9 +273,11 @@ fn a_lost_file_of_a_bind_stops_a_deploy_and_comes_back_from_the_standby() {
     site.run("compose standby add");
     remove(&site, "app.conf");
     let refusal = site.fails(UP);
-    site.run(&site.remedy(&refusal, "volume restore", "~/app/app.conf"));
-    let mut rescued = fs::read_dir(site.path(PI2, "rescued")).unwrap();
-    let copy = fs::read_to_string(rescued.next().unwrap().unwrap().path()).unwrap();
+    let copied = site.run(&site.remedy(&refusal, "volume restore", "~/app/app.conf")).err;
+    site.run(&site.remedy(&copied, "volume export", "rescued"));
+    let mut unpack = Command::new("tar");
+    unpack.arg("-xOf").arg(site.path(PI1, "~/app/rescued.tar"));
+    let copy = String::from_utf8(unpack.output().unwrap().stdout).unwrap();
     assert_eq!(copy, "port 80\n");
     site.put(PI1, "~/app/app.conf", &copy);
     site.run(UP);

@@ -29,11 +29,11 @@ use crate::deploy::apply::project_files;
 use crate::deploy::cluster;
 use crate::deploy::cluster::older_disk;
 use crate::deploy::deployed::Deployed;
-use crate::deploy::input_files;
 use crate::deploy::load::LoadOptions;
 use crate::deploy::revision;
 use crate::deploy::select::{load_project, load_stack};
 use crate::deploy::spec::key_of;
+use crate::deploy::{failed_deploy, input_files};
 use crate::error::{CliError, plain};
 use crate::export_stream::ExportStream;
 use crate::output::progress_bar::ProgressBar;
@@ -213,9 +213,8 @@ impl Plan {
         }
         revision::check_backup(name, revision::of_folder(&stack, &stored)?, &state)?;
         project_files::check_folder(name, &stored, &state, "", ctx)?;
-        if let Some(loss) = loss {
-            return Err(plain(loss.refusal(&ctx.client)));
-        }
+        loss.map_or(Ok(()), |loss| Err(plain(loss.refusal(&ctx.client))))?;
+        failed_deploy::check_not_undone(name, &stored, last_deploy.as_ref(), &ctx.client)?;
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
             return Err(plain(problem.prefixed("no backup was written, because of ")));
         }
