@@ -18,6 +18,11 @@ pub trait Files {
     fn is_executable(&self, _path: &Path) -> bool {
         false
     }
+
+    /// Whether the file at the absolute `path` exists, and its mode keeps other users from reading it.
+    fn is_private(&self, _path: &Path) -> bool {
+        false
+    }
 }
 
 /// Compose files after interpolation, merging and normalisation.

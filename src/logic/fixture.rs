@@ -158,7 +158,7 @@ pub(crate) fn task(id: u128, service: u128) -> Task {
 }
 
 fn file_ref<Id>(id: Id, name: String) -> FileRef<Id> {
-    FileRef { id, file: name.clone(), name, uid: 0, gid: 0, mode: 0o444 }
+    FileRef { id, file: name.clone(), name, uid: 0, gid: 0, mode: 0o444, is_owned_by_user: false }
 }
 
 /// A reference to the secret `sID`.

@@ -118,6 +118,7 @@ fn container() -> ContainerSpec {
             uid: 7,
             gid: 8,
             mode: 0o400,
+            is_owned_by_user: false,
         }],
         configs: vec![FileRef {
             id: ConfigId::new(7),
@@ -126,6 +127,7 @@ fn container() -> ContainerSpec {
             uid: 9,
             gid: 10,
             mode: 0o444,
+            is_owned_by_user: false,
         }],
         ..ContainerSpec::default()
     }

@@ -1,7 +1,7 @@
 //! Secrets and configs, and the references through which containers mount them as files.
 
 use serde::{Deserialize, Serialize};
-use skep_base::encoding::schema::Advisory;
+use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::{ConfigId, SecretId};
 
 use super::as_written::AsWritten;
@@ -133,7 +133,13 @@ pub struct FileRef<Id> {
     pub gid: u32,
     /// Permissions, as in `chmod`.
     pub mode: u32,
+    /// The container's user owns the file, whatever `uid` says.
+    #[serde(with = "Since::<14>")]
+    pub is_owned_by_user: bool,
 }
+
+/// The feature level of [`FileRef::is_owned_by_user`].
+pub const USER_OWNER_LEVEL: u32 = 14;
 
 #[cfg(test)]
 mod tests {

@@ -59,6 +59,43 @@ fn the_full_socket_is_closed_to_other_users_of_the_container() {
 }
 
 #[test]
+fn the_copy_of_a_private_secret_is_closed_to_other_users_of_the_container() {
+    let node = Node::swarm();
+    for (name, mode) in [("private", 0o600), ("public", 0o644)] {
+        fs::write(node.dir.join(name), "hunter2").unwrap();
+        fs::set_permissions(node.dir.join(name), Permissions::from_mode(mode)).unwrap();
+    }
+    let project = Project::new(
+        &node,
+        &format!(
+            "
+  root: {{<<: *box, secrets: [private, public]}}
+  user: {{<<: *box, user: app, secrets: [private]}}
+  named: {{<<: *box, secrets: [{{source: private, uid: '7'}}]}}
+  opened: {{<<: *box, secrets: [{{source: private, mode: 0444}}]}}
+secrets:
+  private: {{file: {0}/private}}
+  public: {{file: {0}/public}}",
+            node.dir.display()
+        ),
+    );
+    project.ok("up -d");
+    for (service, secret, expected) in [
+        ("root", "private", "0 400"),
+        ("root", "public", "0 444"),
+        ("user", "private", "1000 400"),
+        ("named", "private", "7 400"),
+        ("opened", "private", "0 444"),
+    ] {
+        let stat = format!("exec -T {service} $ busybox stat -c '%u %a' /run/secrets/{secret}");
+        assert_eq!(project.ok(&stat), expected, "{service} {secret}");
+    }
+    let containers = project.ok("ps -q");
+    project.ok("up -d");
+    assert_eq!(project.ok("ps -q"), containers);
+}
+
+#[test]
 fn compose_refuses_a_restriction_that_it_cannot_enforce() {
     let node = Node::swarm();
     node.ok(&["network", "create", "open"]);

@@ -6,7 +6,9 @@ use skep_base::base64;
 use skep_base::id::{ConfigId, SecretId};
 use skep_logic::command::Payload;
 use skep_model::engine::Driver;
-use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
+use skep_model::engine::container_spec::{
+    CONTAINER_USER, ConfigReference, FileTarget, SecretReference,
+};
 use skep_model::engine::payload::PayloadSpec;
 use skep_model::payload::{FileRef, PayloadKind};
 
@@ -69,7 +71,8 @@ pub(crate) fn config_reference(it: &FileRef<ConfigId>) -> ConfigReference {
 }
 
 fn target<Id>(it: &FileRef<Id>) -> Option<FileTarget> {
-    let (uid, gid) = (it.uid.to_string(), it.gid.to_string());
+    let uid = if it.is_owned_by_user { CONTAINER_USER.to_owned() } else { it.uid.to_string() };
+    let gid = it.gid.to_string();
     Some(FileTarget { name: it.file.clone(), uid, gid, mode: it.mode })
 }
 
@@ -114,9 +117,11 @@ fn parse_reference<Id: FromStr>(
         Ok(number) if number != u32::MAX => Ok(number),
         _ => Err(reject(format!("{field} must be a number, not {text:?}"))),
     };
-    let (uid, gid) = (number("uid", &file.uid)?, number("gid", &file.gid)?);
+    let is_owned_by_user = file.uid == CONTAINER_USER;
+    let uid = if is_owned_by_user { 0 } else { number("uid", &file.uid)? };
+    let gid = number("gid", &file.gid)?;
     let id = id.parse().map_err(|_not_an_id| invalid(format!("{kind} not found: {name}")))?;
-    Ok(FileRef { id, name, file: file.name, uid, gid, mode: file.mode })
+    Ok(FileRef { id, name, file: file.name, uid, gid, mode: file.mode, is_owned_by_user })
 }
 
 #[cfg(test)]

@@ -97,6 +97,10 @@ impl Files for HostFiles {
     fn is_executable(&self, path: &Path) -> bool {
         path.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o111 != 0)
     }
+
+    fn is_private(&self, path: &Path) -> bool {
+        path.metadata().is_ok_and(|it| it.is_file() && it.mode() & 0o004 == 0)
+    }
 }
 
 fn read_limited(source: impl Read, limit: usize) -> io::Result<Vec<u8>> {

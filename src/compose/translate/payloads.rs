@@ -1,6 +1,8 @@
 //! Secrets and configs: their content, and a service's references to them.
 
-use skep_model::engine::container_spec::{ConfigReference, FileTarget, SecretReference};
+use skep_model::engine::container_spec::{
+    CONTAINER_USER, ConfigReference, FileTarget, SecretReference,
+};
 use skep_model::payload::{PayloadKind, check_name};
 use skep_model::problem::Problem;
 
@@ -44,15 +46,28 @@ fn references(
         let key = item.text("source").unwrap_or_default();
         let definition = scope.definition(section(kind), &key);
         let source = definition.as_ref().and_then(|(it, _)| it.get("file"));
-        let file = FileTarget {
+        let mut file = FileTarget {
             name: item.text("target").unwrap_or_else(|| key.clone()),
             uid: item.number::<u32>("uid").unwrap_or(0).to_string(),
             gid: item.number::<u32>("gid").unwrap_or(0).to_string(),
             mode: item.mode("mode").unwrap_or_else(|| default_mode(scope, &item, source.as_ref())),
         };
+        if item.get("mode").is_none() && is_private(scope, source.as_ref()) {
+            file.mode &= if item.get("gid").is_some() { 0o550 } else { 0o500 };
+            if item.get("uid").is_none() {
+                CONTAINER_USER.clone_into(&mut file.uid);
+            }
+        }
         found.extend(definition.map(|(_, name)| (name, file)));
     }
     found
+}
+
+/// Whether the copy of `file` must be closed to other users. Docker Compose binds the source, so its
+/// mode applies. Files for Docker Swarm rely on 0444.
+fn is_private(scope: &Scope<'_>, file: Option<&Field<'_>>) -> bool {
+    let path = file.and_then(|file| Some(scope.resolve(file, &file.as_text()?)));
+    scope.defaults == Defaults::Compose && path.is_some_and(|path| scope.files.is_private(&path))
 }
 
 /// Docker Compose binds the source `file`, so a script stays executable. Docker Swarm uses 0444.

@@ -5,7 +5,7 @@
 
 use std::fs::{OpenOptions, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, fchown};
 use std::path::Path;
 
 use nix::errno::Errno;
@@ -33,6 +33,15 @@ pub(super) fn write(dir: &Path, files: &[TaskFile]) -> Result<Vec<BindMount>, Ru
     mounts.collect()
 }
 
+/// Gives the files without a numeric owner to the container's user, once that user is known.
+pub(super) fn give_to_user(dir: &Path, files: &[TaskFile], uid: u32) -> Result<(), RuntimeError> {
+    for (index, file) in files.iter().enumerate().filter(|(_, file)| file.uid.is_none()) {
+        let path = dir.join(index.to_string());
+        chown(path, Some(uid), None).context("set the owner of the copy for", &file.path)?;
+    }
+    Ok(())
+}
+
 fn mount_tmpfs(dir: &Path) -> nix::Result<()> {
     // Without noexec, because a config may be a script.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -47,6 +56,6 @@ fn mount_tmpfs(dir: &Path) -> nix::Result<()> {
 fn write_file(path: &Path, file: &TaskFile) -> io::Result<()> {
     let mut out = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     out.write_all(&file.data)?;
-    fchown(&out, Some(file.uid), Some(file.gid))?;
+    fchown(&out, file.uid, Some(file.gid))?;
     out.set_permissions(Permissions::from_mode(file.mode & 0o7777))
 }

@@ -146,6 +146,7 @@ impl Runtime {
             );
         }
         let user = resolve_user(inputs.user(), &spec.groups, dir)?;
+        super::files::give_to_user(&paths.files(), &inputs.files, user.uid)?;
         let api_args = self.api_mounts(paths).shim_args(
             mounts,
             &spec.labels,

@@ -2,6 +2,9 @@
 
 use super::{Driver, Empty, Labels, engine};
 
+/// The `UID` of a [`FileTarget`] that belongs to the user who runs the container.
+pub const CONTAINER_USER: &str = "user";
+
 /// Declares a struct with Docker's fields followed by skep's extensions, and a second struct that
 /// records which of the extensions a request contains. `nested` names a field of Docker that has
 /// extensions itself.
@@ -206,7 +209,7 @@ engine! {
         }
     }
 
-    /// The file in which a secret or config is mounted.
+    /// The file in which a secret or config is mounted. `uid` is a number, or [`CONTAINER_USER`].
     FileTarget {
         omit { name: String, uid: String = "UID", gid: String = "GID", mode: u32 }
     }

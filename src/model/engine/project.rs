@@ -55,7 +55,12 @@ engine! {
             /// In base64.
             data: String,
         }
-        omit { is_executable: bool }
+        omit {
+            is_executable: bool,
+            /// It is the source of a secret or config, and its mode lets other users read it.
+            /// Release 0.10.0 did not record that.
+            is_world_readable: bool,
+        }
     }
 
     /// `GET /skep/project?name=NAME`. The parameter `service` names each service of the file, so that
@@ -194,8 +199,12 @@ mod tests {
 
     #[test]
     fn the_files_of_a_stack_have_a_golden_text() {
-        let file =
-            ProjectFile { path: "/app/.env".into(), data: "QT0x".into(), is_executable: false };
+        let file = ProjectFile {
+            path: "/app/.env".into(),
+            data: "QT0x".into(),
+            is_executable: false,
+            is_world_readable: true,
+        };
         let failed_deploy = Some(FailedDeploy {
             services: vec!["shop_web".into()],
             node_id: "n1".into(),

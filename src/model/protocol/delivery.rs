@@ -67,8 +67,8 @@ pub struct FileUse<'a> {
     pub name: &'a str,
     /// The target as the spec has it.
     pub target: &'a str,
-    /// Owner.
-    pub uid: u32,
+    /// Owner. `None` stands for the container's user.
+    pub uid: Option<u32>,
     /// Group.
     pub gid: u32,
     /// Permissions.
@@ -77,8 +77,9 @@ pub struct FileUse<'a> {
 
 impl<'a> FileUse<'a> {
     fn new<Id>(key: Key, kind: PayloadKind, it: &'a FileRef<Id>) -> Self {
-        let FileRef { name, file: target, uid, gid, mode, .. } = it;
-        Self { key, kind, name, target, uid: *uid, gid: *gid, mode: *mode }
+        let FileRef { name, file: target, uid, gid, mode, is_owned_by_user, .. } = it;
+        let uid = (!is_owned_by_user).then_some(*uid);
+        Self { key, kind, name, target, uid, gid: *gid, mode: *mode }
     }
 
     /// The file's absolute path in the container.
@@ -126,8 +127,8 @@ impl ContainerSpec {
 pub struct TaskFile {
     /// The absolute path in the container.
     pub path: String,
-    /// Owner.
-    pub uid: u32,
+    /// Owner. `None` stands for the container's user.
+    pub uid: Option<u32>,
     /// Group.
     pub gid: u32,
     /// Permissions.

@@ -27,7 +27,15 @@ fn file_keys(task: &Task) -> impl Iterator<Item = Key> {
 }
 
 fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
-    FileRef { id, name: name.to_owned(), file: name.to_owned(), uid: 0, gid: 0, mode: 0o444 }
+    FileRef {
+        id,
+        name: name.to_owned(),
+        file: name.to_owned(),
+        uid: 0,
+        gid: 0,
+        mode: 0o444,
+        is_owned_by_user: false,
+    }
 }
 
 impl World {

@@ -70,11 +70,11 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(failed(&path)(error));
             }
-            _ => missing.push((check_inside(path, &folder)?, bytes, file.is_executable)),
+            _ => missing.push((check_inside(path, &folder)?, bytes, file)),
         }
     }
-    for (path, bytes, is_executable) in missing {
-        write(&path, &bytes, is_executable)?;
+    for (path, bytes, file) in missing {
+        write(&path, &bytes, file)?;
         ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
     }
     for path in stale_files(&project, &folder) {
@@ -165,16 +165,16 @@ fn write_named_files(
         if path.starts_with(folder) {
             path = check_inside(path, folder)?;
         }
-        writes.push((path, bytes, file.is_executable));
+        writes.push((path, bytes, file));
     }
-    for (path, bytes, is_executable) in writes {
+    for (path, bytes, file) in writes {
         if path.is_dir() {
             ctx.print_error(&format!(
                 "Renamed the directory {path:?} to {:?}.",
                 set_aside(&path)?
             ))?;
         }
-        write(&path, &bytes, is_executable)?;
+        write(&path, &bytes, file)?;
         ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
     }
     Ok(())
@@ -210,11 +210,15 @@ fn check_inside(path: PathBuf, folder: &Path) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Only the owner can read the file, because it may hold passwords.
-fn write(path: &Path, bytes: &[u8], is_executable: bool) -> Result<(), CliError> {
+/// Only the owner can read the file, because it may hold passwords. Inside a private directory, a
+/// file stays world-readable if it was, because the copy of a secret depends on that.
+fn write(path: &Path, bytes: &[u8], file: &ProjectFile) -> Result<(), CliError> {
     let (user, group) = create_parent(path).map_err(failed(path))?.unzip();
     let target = AtomicFile::create(&path.to_string_lossy())?;
-    let mode = fs::Permissions::from_mode(if is_executable { 0o700 } else { 0o600 });
+    let directory = path.parent().and_then(|parent| parent.metadata().ok());
+    let is_open = file.is_world_readable && directory.is_some_and(|it| it.mode() & 0o077 == 0);
+    let widest = if file.is_executable { 0o755 } else { 0o644 };
+    let mode = fs::Permissions::from_mode(if is_open { widest } else { widest & 0o700 });
     (target.file().write_all(bytes))
         .and_then(|()| fchown(target.file(), user, group))
         .and_then(|()| target.file().set_permissions(mode))

@@ -58,10 +58,14 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
     for (flag, values) in flags {
         values.into_iter().for_each(|value| options.extend([flag.to_owned(), value]));
     }
+    let payloads = project.root.entries_at("secrets").chain(project.root.entries_at("configs"));
+    let sources = payloads.filter_map(|(_, payload)| payload.str_at("file"));
+    let sources = Vec::from_iter(sources.map(|file| clean(&project.resolve(file))));
     let file = |path: &Path, bytes: &[u8]| ProjectFile {
         path: path.display().to_string(),
         data: base64::encode(bytes),
         is_executable: load.host.is_executable(path),
+        is_world_readable: sources.iter().any(|it| it == path) && !load.host.is_private(path),
     };
     // The services that the command does not select need their files after a checkout. The host
     // remembers each file that it reads, and `input_files::keep_unread_files` handles a missing one.

@@ -10,11 +10,12 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Service as Wanted;
 use skep_model::data_name::DataName;
 use skep_model::dependency::Dependency;
-use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::container_spec::{CONTAINER_USER, ContainerSpec};
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::error_code::ErrorCode;
 use skep_model::label;
 use skep_model::network::PREDEFINED;
+use skep_model::payload::USER_OWNER_LEVEL;
 use skep_model::problem::Problem;
 use skep_model::service::RestartPolicy;
 
@@ -165,6 +166,9 @@ impl Planner<'_> {
         if self.cluster.feature_level < RestartPolicy::ON_INTERRUPTION_LEVEL {
             use_older_restart_default(&mut desired.spec);
         }
+        if self.cluster.feature_level < USER_OWNER_LEVEL {
+            use_older_file_default(&mut desired.spec);
+        }
         let current = self.cluster.service(&desired.spec.name).cloned();
         if let Some(current) = &current {
             refuse_one_off(&current.spec)?;
@@ -242,6 +246,17 @@ fn use_older_restart_default(spec: &mut ServiceSpec) {
     {
         policy.on_interruption = false;
         "on-failure".clone_into(&mut policy.condition);
+    }
+}
+
+/// Until an upgrade is finalized, only a copy that all users can read reaches the container's user.
+fn use_older_file_default(spec: &mut ServiceSpec) {
+    let ContainerSpec { secrets, configs, .. } = container(spec);
+    let secrets = secrets.iter_mut().filter_map(|it| it.file.as_mut());
+    let files = secrets.chain(configs.iter_mut().filter_map(|it| it.file.as_mut()));
+    for file in files.filter(|file| file.uid == CONTAINER_USER) {
+        "0".clone_into(&mut file.uid);
+        file.mode = if file.mode & 0o100 == 0 { 0o444 } else { 0o555 };
     }
 }
 

@@ -690,6 +690,18 @@ fn level_10_messages() {
 }
 
 #[test]
+fn level_14_files_of_the_containers_user() {
+    let mut golden = Golden::new(14);
+    let mut task = sample::task();
+    task.spec.container.secrets[0].is_owned_by_user = true;
+    let sent = assignments(task);
+    let refused = Err(CodecError::Wire(WireError::Level { needed: 14, supported: 13 }));
+    assert_eq!(wire::encode_assignments(&sent, 13), refused);
+    golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
+    expect_file!["../../../../tests/data/wire/file-owner-level-14.txt"].assert_eq(&golden.text);
+}
+
+#[test]
 fn level_14_egress_restriction() {
     let mut golden = Golden::new(14);
     let mut task = sample::task();

@@ -29,7 +29,15 @@ fn name(n: u128) -> String {
 }
 
 fn file<Id>(id: Id) -> FileRef<Id> {
-    FileRef { id, name: String::new(), file: String::new(), uid: 0, gid: 0, mode: 0 }
+    FileRef {
+        id,
+        name: String::new(),
+        file: String::new(),
+        uid: 0,
+        gid: 0,
+        mode: 0,
+        is_owned_by_user: false,
+    }
 }
 
 fn arb_task() -> impl Strategy<Value = Object> {

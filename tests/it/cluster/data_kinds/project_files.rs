@@ -39,7 +39,10 @@ fn a_project_is_checked_out_as_its_last_up_read_it() {
     for (name, text) in files {
         let path = site.path(PI1, &format!("~/app/copy/{name}"));
         assert_eq!(fs::read_to_string(&path).unwrap(), text);
-        assert_eq!(path.metadata().map(|it| (it.uid(), it.mode() & 0o777)).unwrap(), (1000, 0o600));
+        // The source of a secret keeps its mode, inside a private directory.
+        let mode = if name.starts_with("conf/") { 0o644 } else { 0o600 };
+        assert_eq!(path.metadata().map(|it| (it.uid(), it.mode() & 0o777)).unwrap(), (1000, mode));
+        assert_eq!(path.parent().unwrap().metadata().unwrap().mode() & 0o777, 0o700);
     }
     let read_only = format!("-H unix://{}/ro.sock", site.node().exec_root().display());
     assert!(site.fails(&format!("{read_only} compose checkout app")).contains("not allowed"));
