@@ -87,7 +87,7 @@ start_cluster() {
   load_postgres_image
   export PGHOST=$shared
   run node update --availability pause "pi$standby"
-  run "${create[@]}" -d --name db --mount "type=bind,src=$shared,dst=/shared" postgres:local \
+  run "${create[@]}" -d --name db "${shared_mount[@]}" postgres:local \
     sh /server -k /shared -c shared_buffers=128MB
   wait_for PostgreSQL sql ''
   run "${create[@]}" -d --name idle --replicas 0 --stop-signal KILL postgres:local sleep 1000000

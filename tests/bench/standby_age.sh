@@ -34,7 +34,7 @@ print_cluster() { on 1 volume standby ls; }
 start_database() {
   export PGHOST=10.9.1.1 PGUSER=postgres PGDATABASE=postgres
   create_service_on 1 db -p 5432:5432 --mount "src=data,dst=$pgdata" \
-    --mount "type=bind,src=$shared,dst=/shared" postgres:local sh /server
+    "${shared_mount[@]}" postgres:local sh /server
   wait_for PostgreSQL on_switch "$postgres/bin/pg_isready" -q
   on_switch "$postgres/bin/pgbench" -iq -s 3
   nsenter "--net=/run/netns/${swarm_ns}b" "$postgres/bin/pgbench" -n -c 2 -R 50 -T 86400 &>/dev/null &

@@ -17,6 +17,8 @@ load_postgres_image() {
   local root=$swarm_dir/image
   local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
   shared=$swarm_dir/shared
+  # All nodes see this directory, so it must neither pin a service nor give it a lease.
+  shared_mount=(--mount "type=bind,src=$shared,dst=/shared" --label skep.shared-binds=true --on-disconnect keep)
   install -d -m 777 "$shared"
   install -m 666 /dev/null "$shared/acknowledged"
   mkdir -p "$root"/{etc,usr/share/{postgresql,zoneinfo}} "$root$pgdata"

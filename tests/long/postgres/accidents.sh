@@ -203,7 +203,7 @@ swarm_init worker worker
   on 1 network create back
   deploy
   on 1 service create -d --no-resolve-image --network back --name client --stop-signal KILL \
-    --mount "type=bind,src=$shared,dst=/shared" --constraint "node.hostname==pi$client_node" \
+    "${shared_mount[@]}" --constraint "node.hostname==pi$client_node" \
     postgres:local sh /client
 } >/dev/null
 ip -n "${swarm_ns}b" addr add 10.9.1.100/24 dev br0

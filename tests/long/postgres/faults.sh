@@ -26,7 +26,7 @@ print_diagnostics() {
 
 deploy() {
   local create=(service create -d --no-resolve-image --network back --restart-delay 100ms
-    --mount "type=bind,src=$shared,dst=/shared")
+    "${shared_mount[@]}")
   on 1 network create back
   on 1 node update --availability pause "pi$client_node"
   on 1 "${create[@]}" --name db --mount "src=data,dst=$pgdata" -p 5432:5432 --update-monitor 1s \

@@ -105,7 +105,7 @@ deploy() {
   # A failover would wait for a grace period that is longer than half of its delay.
   local create=(service create -d --no-resolve-image --restart-delay 100ms --constraint node.role==worker
     --stop-grace-period 5s
-    --mount "type=bind,src=$shared,dst=/shared" --mount 'src=wal,dst=/wal'
+    "${shared_mount[@]}" --mount 'src=wal,dst=/wal'
     --mount "src=data,dst=$pgdata")
   on 1 node update --availability pause "pi$standby"
   on 1 "${create[@]}" --name db \

@@ -40,7 +40,7 @@ fn a_project_is_checked_out_as_its_last_up_read_it() {
         let path = site.path(PI1, &format!("~/app/copy/{name}"));
         assert_eq!(fs::read_to_string(&path).unwrap(), text);
         // The source of a secret keeps its mode, inside a private directory.
-        let mode = if name.starts_with("conf/") { 0o644 } else { 0o600 };
+        let mode = if name == "key" { 0o644 } else { 0o600 };
         assert_eq!(path.metadata().map(|it| (it.uid(), it.mode() & 0o777)).unwrap(), (1000, mode));
         assert_eq!(path.parent().unwrap().metadata().unwrap().mode() & 0o777, 0o700);
     }

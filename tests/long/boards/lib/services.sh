@@ -67,7 +67,7 @@ uses_megabytes() { [ "$(anonymous_megabytes "$1")" -ge "$2" ]; }
 # PostgreSQL on pi2 and Mosquitto on pi3, each with a client on another board that keeps its connections
 # open. All four have volumes and are not replaced, so a new connection means that an old one broke.
 deploy_databases() {
-  local options=(--network back --mount "type=bind,src=$shared,dst=/shared")
+  local options=(--network back "${shared_mount[@]}")
   on 1 network create back >/dev/null
   create_service_on 2 db "${options[@]}" -p 5432:5432 --mount "src=data,dst=$pgdata" postgres:local sh /server
   create_service_on 3 mqtt "${options[@]}" --mount src=mqtt,dst=/mosquitto postgres:local sh /mqtt.sh

@@ -40,7 +40,7 @@ services:
     deploy: {replicas: 2}
 YAML
 WAIT_SECONDS=180 wait_for PostgreSQL read_tokens
-create_service_on 2 db-client --network app_default --mount "type=bind,src=$shared,dst=/shared" \
+create_service_on 2 db-client --network app_default "${shared_mount[@]}" \
   --mount "src=db-client,dst=$pgdata" postgres:local sh /db-client.sh db /shared
 wait_for "the client" client_progresses
 start_requests 8080 1 2
