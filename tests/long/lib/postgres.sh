@@ -18,6 +18,7 @@ load_postgres_image() {
   local programs=(/usr/bin/flock "$postgres"/bin/{postgres,initdb,psql,pg_isready} "$postgres"/lib/{plpgsql,dict_snowball}.so)
   shared=$swarm_dir/shared
   # All nodes see this directory, so it must neither pin a service nor give it a lease.
+  # shellcheck disable=SC2034 # The scripts that source this file use it.
   shared_mount=(--mount "type=bind,src=$shared,dst=/shared" --label skep.shared-binds=true --on-disconnect keep)
   install -d -m 777 "$shared"
   install -m 666 /dev/null "$shared/acknowledged"
