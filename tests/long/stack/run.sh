@@ -275,10 +275,10 @@ before=$(worker_pids)
 power_off 1
 manager=4 nodes=(2 3 4)
 on 4 restore --advertise-addr 10.9.1.4 cluster.skep
-# The lost manager had the bind and the image volume of Redis, which waits until the user gives them up.
+# The lost manager had the bind and the image volume of Redis, which waits until the user releases them.
 wait_for "Redis to wait for its volume" redis_waits
 on 4 volume release --force shop_redis_forgotten_1
-on 4 volume release --force "$swarm_dir/project/redis-data"
+on 4 volume release --force --to pi4 "$swarm_dir/project/redis-data"
 wait_for "all services" runs_all
 [ -z "$(comm -23 - <(worker_pids) <<<"$before")" ] || die "the restore restarted a container of a worker"
 check_visits
