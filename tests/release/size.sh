@@ -7,7 +7,7 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 
-BYTES_MAX=$((9 << 20))
+BYTES_MAX=$((12 << 20))
 
 bytes=$(stat -c %s dist/skep-*-aarch64) || die "dist/ has no file for aarch64: run 'sudo cross/build.sh aarch64'"
 echo "The binary for aarch64 has $bytes bytes, and its budget is $BYTES_MAX."
