@@ -3,16 +3,17 @@
 //! Each module may use only those below it:
 //!
 //! ```text
-//! one_off      starts a job or container for an attached client, and removes it
-//! input_files  refuses a folder that has lost a file of the last deploy
-//! apply        writes a plan; stops and removes services and volumes
-//! plan         compares a stack with the cluster, and lists the changes
-//! build        builds images
-//! wait         follows tasks until they run, fail or stop
-//! revision     reads a folder's revision, and keeps `up` from undoing a newer one
-//! deployed     finds a project that is already in the cluster
-//! select       reduces a project to the services that a command needs, and translates it
-//! load         reads the Compose files
+//! one_off        starts a job or container for an attached client, and removes it
+//! input_files    refuses a folder that has lost a file of the last deploy
+//! apply          writes a plan; stops and removes services and volumes
+//! plan           compares a stack with the cluster, and lists the changes
+//! build          builds images
+//! wait           follows tasks until they run, fail or stop
+//! revision       reads a folder's revision, and keeps `up` from undoing a newer one
+//! deployed       finds a project that is already in the cluster
+//! select         reduces a project to the services that a command needs, and translates it
+//! load           reads the Compose files
+//! restored_copy  keeps the folder of a restored copy from acting on the original
 //! ```
 //!
 //! **Invariant:** only images are written until the whole plan is valid. Each write brings the cluster
@@ -26,7 +27,6 @@ pub(crate) mod apply;
 pub(crate) mod build;
 pub(crate) mod cluster;
 pub(crate) mod deployed;
-pub(crate) mod failed_deploy;
 pub(crate) mod input_files;
 pub(crate) mod load;
 pub(crate) mod one_off;

@@ -13,6 +13,7 @@ use crate::args::compose::Run;
 use crate::client::Client;
 use crate::client::project::ProjectClient;
 use crate::context::{Context, Destination};
+use crate::deploy::apply::failed_deploy;
 use crate::deploy::apply::project_files;
 use crate::deploy::load::LoadOptions;
 use crate::deploy::one_off::definition::await_client;
@@ -20,7 +21,7 @@ use crate::deploy::one_off::{self, Session};
 use crate::deploy::options::{BuildPolicy, DeployOptions, parse_pull_policy};
 use crate::deploy::select::{load_stack, position};
 use crate::deploy::wait::{is_idle, replicas};
-use crate::deploy::{cluster, deploy, failed_deploy, input_files};
+use crate::deploy::{cluster, deploy, input_files};
 use crate::error::{CliError, report};
 
 /// A project keeps this many exited containers without a name. Older ones are removed.

@@ -13,6 +13,7 @@ use crate::args::compose::Up;
 use crate::args::compose_containers::{Create, Scale};
 use crate::client::project::ProjectClient;
 use crate::context::{Context, Destination};
+use crate::deploy::apply::failed_deploy;
 use crate::deploy::apply::{project_files, stop, volumes};
 use crate::deploy::cluster::older_disk;
 use crate::deploy::load::LoadOptions;
@@ -20,7 +21,7 @@ use crate::deploy::options::{BuildPolicy, DeployOptions, Goal, parse_pull_policy
 use crate::deploy::select::{full_names, load_stack, position};
 use crate::deploy::spec::container;
 use crate::deploy::wait::paused;
-use crate::deploy::{self, cluster, deploy, failed_deploy, input_files, revision};
+use crate::deploy::{self, cluster, deploy, input_files, revision};
 use crate::error::{CliError, plain};
 
 pub(super) fn for_create(args: Create) -> Up {

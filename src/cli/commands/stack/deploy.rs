@@ -5,8 +5,8 @@ use skep_model::engine::project::ProjectFiles;
 
 use crate::args::stack::Deploy;
 use crate::context::Context;
+use crate::deploy::apply::failed_deploy;
 use crate::deploy::apply::project_files;
-use crate::deploy::failed_deploy;
 use crate::deploy::load::{self, LoadOptions};
 use crate::deploy::options::{DeployOptions, Goal};
 use crate::deploy::{deploy, input_files};

@@ -136,26 +136,7 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     let point = points.at(args.at.as_deref())?;
     let (number, time) = (point.number, local_time(point));
     if let Some(new) = &args.into {
-        ctx.print_error(&format!(
-            "Copying the state of {time} into a new volume on {}.",
-            points.node
-        ))?;
-        let path = format!(
-            "{}&point={number}&into={}&allowDamaged={}",
-            points.path,
-            encode(new),
-            args.allow_damaged
-        );
-        points.client.post_within::<String>(&path, COPY_TIMEOUT_SECS)?;
-        let on_node = if node == Some("self") {
-            String::new()
-        } else {
-            format!(" --node {}", argument(&points.node))
-        };
-        ctx.print_error(&escape::single_line(&format!(
-            "To get its files here, run 'skep volume export{on_node} -o {new}.tar {new}'."
-        )))?;
-        return ctx.print_line(new);
+        return copy_into_new_volume(&points, point, new, args, ctx);
     }
     let standby = find_history(&ctx.client, &name, node)?;
     let remedy = Problem::default().mention(
@@ -195,6 +176,33 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     }
     services::wait_for_start(&standby, &standby.holder_id, ctx)?;
     ctx.print_note(&Problem::new(name.as_str()).about(&name))
+}
+
+fn copy_into_new_volume(
+    points: &Points,
+    point: &RestorePoint,
+    new: &str,
+    args: &Restore,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
+    let (number, time) = (point.number, local_time(point));
+    ctx.print_error(&format!("Copying the state of {time} into a new volume on {}.", points.node))?;
+    let path = format!(
+        "{}&point={number}&into={}&allowDamaged={}",
+        points.path,
+        encode(new),
+        args.allow_damaged
+    );
+    points.client.post_within::<String>(&path, COPY_TIMEOUT_SECS)?;
+    let on_node = if args.node.as_deref() == Some("self") {
+        String::new()
+    } else {
+        format!(" --node {}", argument(&points.node))
+    };
+    ctx.print_error(&escape::single_line(&format!(
+        "To get its files here, run 'skep volume export{on_node} -o {new}.tar {new}'."
+    )))?;
+    ctx.print_line(new)
 }
 
 /// Names the configuration binds that a restore of the `reverted` members replaces with the data.

@@ -3,6 +3,7 @@
 mod addresses;
 pub(crate) mod bind_copy;
 mod display;
+pub(crate) mod failed_deploy;
 pub(crate) mod files;
 pub(crate) mod hooks;
 pub(crate) mod project_files;
@@ -25,9 +26,9 @@ use super::options::{DeployOptions, Goal};
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
 use super::plan::{Plan, kill_switch_note};
+use super::revision;
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
-use super::{failed_deploy, revision};
 use crate::context::Context;
 use crate::error::{CliError, report};
 use crate::images::move_tags;

@@ -156,6 +156,17 @@ impl Planner<'_> {
         Ok(plans)
     }
 
+    /// Returns the header with the user's registry login, if the deploy sends one for the service.
+    fn registry_auth(&self, desired: &Wanted) -> Result<Option<String>, CliError> {
+        if !self.with_registry_auth || desired.is_skipped {
+            Ok(None)
+        } else if desired.spec.kind().is_compose() {
+            registry_auth::header(image_of(&desired.spec))
+        } else {
+            registry_auth::header_to_store(image_of(&desired.spec))
+        }
+    }
+
     fn plan(
         &mut self,
         ctx: &mut Context,
@@ -181,13 +192,7 @@ impl Planner<'_> {
             }
             keep_counters(&mut desired.spec, &current.spec);
         }
-        let registry_auth = match self.with_registry_auth && !desired.is_skipped {
-            true if desired.spec.kind().is_compose() => {
-                registry_auth::header(image_of(&desired.spec))?
-            }
-            true => registry_auth::header_to_store(image_of(&desired.spec))?,
-            false => None,
-        };
+        let registry_auth = self.registry_auth(&desired)?;
         let references = container(&mut desired.spec);
         for secret in &mut references.secrets {
             self.secrets.resolve(&mut secret.secret_name, &mut secret.secret_id);

@@ -8,7 +8,7 @@ use skep_base::collections::BTreeSet;
 use skep_model::engine::project::{FILES_BYTES_MAX, FailedDeploy, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
-use super::apply::project_files;
+use super::project_files;
 use crate::client::Client;
 use crate::context::Context;
 use crate::error::{CliError, plain};
