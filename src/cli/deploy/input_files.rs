@@ -98,7 +98,7 @@ pub(crate) fn keep_unread_files(
 ) {
     let unread_files = unread_files(project);
     for recorded in &record.files {
-        let paths = local_paths(recorded, record, &project.directory);
+        let paths = local_paths(&recorded.path, record, &project.directory);
         let Some(path) = paths.iter().find(|path| unread_files.contains(*path)) else { continue };
         let name = path.display().to_string();
         if is_lost(path) {
@@ -113,11 +113,11 @@ pub(crate) fn keep_unread_files(
 /// The paths at which a project in `directory` may read a recorded file. The project may name a file
 /// outside its folder by a relative or by an absolute path.
 pub(crate) fn local_paths(
-    file: &ProjectFile,
+    path: &str,
     record: &ProjectFiles,
     directory: &Path,
 ) -> BTreeSet<PathBuf> {
-    let recorded = clean(&Path::new("/").join(&file.path));
+    let recorded = clean(&Path::new("/").join(path));
     let relative = relative_path(Path::new(&record.directory), &recorded);
     let mut paths = BTreeSet::from([clean(&directory.join(relative))]);
     if !recorded.starts_with(&record.directory) {
@@ -156,6 +156,8 @@ pub(crate) struct Loss {
 enum LossKind {
     /// The files are missing or empty.
     LostFiles,
+    /// The files are missing or empty, and they were too large for the record.
+    LostLargeFiles,
     /// The last deploy has named the files with `--env-file`, and this command has no such option.
     OmittedEnvFiles,
 }
@@ -164,8 +166,12 @@ impl Loss {
     fn cause(&self) -> Problem {
         let (project, files) = (&self.project, self.files.join(", "));
         let change = match (&self.kind, self.files.len()) {
-            (LossKind::LostFiles, 1) => "that file is now missing or empty",
-            (LossKind::LostFiles, _) => "those files are now missing or empty",
+            (LossKind::LostFiles | LossKind::LostLargeFiles, 1) => {
+                "that file is now missing or empty"
+            }
+            (LossKind::LostFiles | LossKind::LostLargeFiles, _) => {
+                "those files are now missing or empty"
+            }
             (LossKind::OmittedEnvFiles, _) => "this command has no --env-file",
         };
         Problem::new(format!("the last deploy of project {project} read {files}, but {change}"))
@@ -178,6 +184,10 @@ impl Loss {
             LossKind::LostFiles => {
                 cause.run("Get the managers' copy with", self.checkout_command(client))
             }
+            LossKind::LostLargeFiles => cause.advise(
+                "The managers have no copy of such a large file: take it from a backup or from \
+                 another copy of the folder.",
+            ),
             LossKind::OmittedEnvFiles => {
                 let paths = self.files.iter().map(|file| self.directory.join(file));
                 let flags = paths.map(|path| format!("--env-file {}", path_argument(&path)));
@@ -255,6 +265,10 @@ impl Folder<'_> {
         let mut kind = LossKind::LostFiles;
         let mut paths = self.needed_files(name, &lost);
         if paths.is_empty() {
+            kind = LossKind::LostLargeFiles;
+            paths = self.lost_large_files(record);
+        }
+        if paths.is_empty() {
             kind = LossKind::OmittedEnvFiles;
             paths = self.omitted_env_files(name, record, &lost);
         }
@@ -270,13 +284,25 @@ impl Folder<'_> {
         let mut lost = Contents::new();
         for file in &record.files {
             let content = base64::decode(&file.data).unwrap_or_default();
-            for path in local_paths(file, record, self.directory) {
+            for path in local_paths(&file.path, record, self.directory) {
                 if !content.trim_ascii().is_empty() && is_lost(&path) {
                     lost.insert(path, content.clone());
                 }
             }
         }
         lost
+    }
+
+    /// The lost files that the record has omitted and that the project would still read. The project
+    /// reads a file if it loads differently with invalid text in that file's place.
+    fn lost_large_files(&self, record: &ProjectFiles) -> Vec<PathBuf> {
+        let omitted = record.omitted_files.iter();
+        let paths = omitted.flat_map(|file| local_paths(&file.path, record, self.directory));
+        let is_read = |path: &PathBuf| {
+            let invalid = Contents::from([(path.clone(), b"\"\0".to_vec())]);
+            Outcome::of(self.options, &invalid) != Outcome::of(self.options, &Contents::new())
+        };
+        paths.filter(|path| is_lost(path) && is_read(path)).collect()
     }
 
     /// The `lost` files without which the project `name` would change.

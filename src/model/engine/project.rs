@@ -12,7 +12,7 @@ pub const RESOURCE_KIND: &str = "project-files";
 /// The most projects with stored files. The files of a further one are refused.
 pub const PROJECTS_MAX: usize = 128;
 
-/// The total size of one project's files. The CLI stores none of a larger project.
+/// The total size of one project's files. The CLI omits the largest files of a larger project.
 pub const FILES_BYTES_MAX: usize = 512 << 10;
 
 engine! {
@@ -31,6 +31,8 @@ engine! {
             /// The command was `stack deploy`. A manager of release 0.10.0 drops this field.
             is_stack: bool,
             failed_deploy: Option<FailedDeploy>,
+            /// The files that did not fit into [`FILES_BYTES_MAX`].
+            omitted_files: Vec<OmittedFile>,
         }
     }
 
@@ -45,6 +47,16 @@ engine! {
             options: Vec<String>,
             /// Empty if they do not fit beside the files of the successful deploy.
             files: Vec<ProjectFile>,
+        }
+    }
+
+    /// An input file whose content the managers do not keep.
+    OmittedFile {
+        always {
+            /// An absolute path.
+            path: String,
+            /// The file's share of [`ProjectFiles::checksum`].
+            checksum: u32,
         }
     }
 
@@ -185,17 +197,52 @@ impl ProjectFiles {
     /// The same for equal files in any directory.
     #[must_use]
     pub fn checksum(&self) -> u32 {
-        let file = |ProjectFile { path, data, .. }: &ProjectFile| {
-            let path = path.strip_prefix(&self.directory).unwrap_or(path);
-            crc32fast::hash(format!("{path}\0{data}").as_bytes())
-        };
-        self.files.iter().map(file).fold(0, u32::wrapping_add)
+        let kept = self.files.iter().map(|file| self.checksum_of(file));
+        kept.chain(self.omitted_files.iter().map(|file| file.checksum)).fold(0, u32::wrapping_add)
+    }
+
+    fn checksum_of(&self, ProjectFile { path, data, .. }: &ProjectFile) -> u32 {
+        let path = path.strip_prefix(&self.directory).unwrap_or(path);
+        crc32fast::hash(format!("{path}\0{data}").as_bytes())
+    }
+
+    /// The bytes of the files, without those of a failed deploy.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.files.iter().map(|file| file.data.len() / 4 * 3).sum()
+    }
+
+    /// Omits the largest files until the others fit into [`FILES_BYTES_MAX`]. The checksum stays.
+    pub fn omit_largest_files(&mut self) {
+        while self.size() > FILES_BYTES_MAX
+            && let Some(largest) = (0..self.files.len()).max_by_key(|it| self.files[*it].data.len())
+        {
+            let file = self.files.remove(largest);
+            let checksum = self.checksum_of(&file);
+            self.omitted_files.push(OmittedFile { path: file.path, checksum });
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn omitting_the_largest_files_keeps_the_checksum() {
+        let file = |(name, kibibytes): (&str, usize)| ProjectFile {
+            path: format!("/app/{name}"),
+            data: "AAAA".repeat((kibibytes << 10) / 3),
+            ..<_>::default()
+        };
+        let files = [("a", 300), ("b", 1), ("c", 600), ("d", 400)].map(file).to_vec();
+        let whole = ProjectFiles { directory: "/app".into(), files, ..<_>::default() };
+        let mut kept = whole.clone();
+        kept.omit_largest_files();
+        assert_eq!(kept.files, whole.files[..2]);
+        assert!(kept.omitted_files.iter().map(|it| &it.path).eq(["/app/c", "/app/d"]));
+        assert_eq!(kept.checksum(), whole.checksum());
+    }
 
     #[test]
     fn the_files_of_a_stack_have_a_golden_text() {
@@ -219,6 +266,7 @@ mod tests {
             shell_variables: Vec::new(),
             is_stack: true,
             failed_deploy,
+            omitted_files: vec![OmittedFile { path: "/app/large.json".into(), checksum: 7 }],
         };
         expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
             .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));

@@ -83,6 +83,9 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             false => format!("WARNING: {path:?} changes the project: add --force to set it aside."),
         });
     }
+    if let Some(warning) = project_files::omission_warning(&project) {
+        ctx.warn(&warning.advise("take the current version from a backup or another folder"))?;
+    }
     mark_current(args, &project, &folder, ctx)?;
     notes.push(format!(
         "The project was deployed with '{}' in {}.",
@@ -145,7 +148,8 @@ fn write_named_files(
     let mut writes = Vec::new();
     for name in &args.only {
         let mut path = clean(&folder.join(name));
-        let is_named = |file: &&ProjectFile| local_paths(file, project, folder).contains(&path);
+        let is_named =
+            |file: &&ProjectFile| local_paths(&file.path, project, folder).contains(&path);
         let Some(file) = project.files.iter().find(is_named) else {
             let stored = Vec::from_iter(project.files.iter().map(|file| file.path.as_str()));
             let cause = format!("the managers have no copy of {name}, so nothing was written");
@@ -188,7 +192,11 @@ fn stale_files(project: &ProjectFiles, folder: &Path) -> Vec<PathBuf> {
     };
     let variables = stored(".env").and_then(|file| base64::decode(&file.data)).unwrap_or_default();
     let mut names = implicit_names(&project.options, &variables);
-    names.retain(|name| stored(name).is_none());
+    let is_omitted = |name: &str| {
+        let path = Path::new(&project.directory).join(name);
+        project.omitted_files.iter().any(|file| Path::new(&file.path) == path)
+    };
+    names.retain(|name| stored(name).is_none() && !is_omitted(name));
     names.iter().map(|name| folder.join(name)).filter(|path| path.is_file()).collect()
 }
 

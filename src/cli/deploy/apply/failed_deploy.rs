@@ -27,7 +27,7 @@ pub(super) fn record(
     if services.is_empty() || record.checksum() == files.checksum() {
         return Ok(());
     }
-    let fits = project_files::size(&record) + project_files::size(files) <= FILES_BYTES_MAX;
+    let fits = record.size() + files.size() <= FILES_BYTES_MAX;
     record.failed_deploy = Some(FailedDeploy {
         services,
         node_id: ctx.client.brief_info()?.swarm.node_id,
@@ -75,9 +75,14 @@ pub(crate) fn explain(project: &str, failed: &FailedDeploy, output: &str) -> Pro
 /// The record with the files of its failed deploy in place of the others.
 pub(crate) fn files(project: &str, record: ProjectFiles) -> Result<ProjectFiles, CliError> {
     match record.failed_deploy.filter(|failed| !failed.files.is_empty()) {
-        Some(FailedDeploy { directory, options, files, .. }) => {
-            Ok(ProjectFiles { directory, options, files, failed_deploy: None, ..record })
-        }
+        Some(FailedDeploy { directory, options, files, .. }) => Ok(ProjectFiles {
+            directory,
+            options,
+            files,
+            failed_deploy: None,
+            omitted_files: Vec::new(),
+            ..record
+        }),
         None => Err(plain(format!(
             "the managers have no files of a failed deploy of project {project}: omit --failed"
         ))),

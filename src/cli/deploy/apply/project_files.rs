@@ -21,8 +21,7 @@ pub(crate) fn path(project: &str) -> String {
     format!("/skep/project-files?name={}", encode(project))
 }
 
-/// The files of the last deploy. The managers keep none of a large project, and none after `down
-/// --volumes`.
+/// The files of the last deploy. The managers keep none after `down --volumes`.
 pub(crate) fn fetch(project: &str, client: &Client) -> Result<Option<ProjectFiles>, CliError> {
     match client.get(&path(project)) {
         Err(error) if error.is_not_found() => Ok(None),
@@ -81,6 +80,7 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         shell_variables: shell_variables.cloned().collect(),
         is_stack: false,
         failed_deploy: None,
+        omitted_files: Vec::new(),
     }
 }
 
@@ -150,21 +150,27 @@ pub(crate) fn is_last_folder(files: &ProjectFiles, state: &ProjectState) -> bool
     })
 }
 
-/// The bytes of the files, without those of a failed deploy.
-pub(crate) fn size(project: &ProjectFiles) -> usize {
-    project.files.iter().map(|it| it.data.len() / 4 * 3).sum()
+/// Names the files that the record lacks, if there are any.
+pub(crate) fn omission_warning(project: &ProjectFiles) -> Option<Problem> {
+    let paths = Vec::from_iter(project.omitted_files.iter().map(|file| file.path.as_str()));
+    (!paths.is_empty()).then(|| {
+        Problem::new(format!(
+            "the project's files exceed {} KiB, so the managers have no copy of {}",
+            FILES_BYTES_MAX >> 10,
+            paths.join(", ")
+        ))
+        .single_line()
+    })
 }
 
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.
 pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Result<(), CliError> {
-    if size(project) > FILES_BYTES_MAX {
-        ctx.print_error(&format!(
-            "WARNING: the managers do not keep this project's files, which exceed {} KiB: keep a copy on another machine",
-            FILES_BYTES_MAX >> 10
-        ))?;
-        return store(name, &ProjectFiles::default(), ctx);
+    let mut project = project.clone();
+    project.omit_largest_files();
+    if let Some(warning) = omission_warning(&project) {
+        ctx.warn(&warning.advise("keep one on another machine"))?;
     }
-    match ctx.client.post(&path(name), project) {
+    match ctx.client.post(&path(name), &project) {
         // A manager of an older release keeps no files.
         Err(error) if !error.is_not_found() => ctx.print_error(&format!(
             "WARNING: cannot update the managers' copy of the project's files: {error}"

@@ -71,6 +71,28 @@ fn a_lost_env_file_stops_every_deploy_and_backup_until_it_is_back() {
 }
 
 #[test]
+fn a_project_past_the_size_of_the_record_still_notices_a_lost_file() {
+    let site = site_with_password();
+    let large = "# comment\n".repeat(53_000) + "services: {db: {environment: [MODE=strict]}}\n";
+    site.put(PI1, "~/app/compose.override.yaml", &large);
+    site.run(UP);
+    remove(&site, ".env");
+    site.follow(&assert_refused(&site, UP, ".env"), "compose checkout");
+    site.run(UP);
+    assert_password(&site, "secret");
+
+    remove(&site, "compose.override.yaml");
+    for line in [UP, BACKUP] {
+        assert_has(&assert_refused(&site, line, "compose.override.yaml"), &["from a backup"]);
+    }
+    site.run("compose -f compose.yaml up -d");
+    site.put(PI1, "~/app/.env", &("# comment\n".repeat(53_000) + "KEY=secret\n"));
+    site.run(UP);
+    remove(&site, ".env");
+    assert_has(&assert_refused(&site, UP, ".env"), &["from a backup"]);
+}
+
+#[test]
 fn each_kind_of_input_file_comes_back_with_the_printed_command() {
     let site = Site::new(1);
     let file = "

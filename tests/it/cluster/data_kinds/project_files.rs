@@ -51,15 +51,20 @@ fn a_project_is_checked_out_as_its_last_up_read_it() {
 }
 
 #[test]
-fn outdated_files_are_deleted_if_the_new_ones_are_too_large() {
+fn an_outdated_file_is_deleted_if_the_new_one_is_too_large() {
     let site = Site::new(1);
     site.compose_file(&["db: image: plain"]);
     site.run("compose up -d");
     site.run("compose checkout --forget app");
     site.fails("compose checkout app");
+    site.put(PI1, "~/app/.env", "VERSION=old\n");
     site.run("compose up -d");
     site.run("compose checkout app");
     site.put(PI1, "~/app/.env", &"# comment\n".repeat(53_000));
     assert!(site.run("compose up -d").err.contains("exceed 512 KiB"));
-    assert!(site.fails("compose checkout app").contains("have no files of project"));
+    assert!(site.run("compose checkout -o ../copy app").err.contains("app/.env: take"));
+    assert!(site.path(PI1, "~/copy/compose.yaml").exists());
+    assert!(!site.path(PI1, "~/copy/.env").exists());
+    site.run("compose checkout --force app");
+    assert!(site.path(PI1, "~/app/.env").exists());
 }
