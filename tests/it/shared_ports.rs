@@ -1,6 +1,7 @@
 //! Tests published ports beside programs that listen on single addresses of the node.
 
-use std::net::TcpListener;
+use std::io::ErrorKind;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command};
 
@@ -122,5 +123,58 @@ fn a_port_conflict_names_the_program_and_spares_other_addresses() {
             text.lines().find(|line| line.contains(&start)).map(str::to_owned)
         });
         assert!(warning.contains(&program) && warning.contains(advice), "{warning}");
+    }
+}
+
+#[test]
+fn a_port_on_the_ipv4_wildcard_address_refuses_ipv6_clients() {
+    let node = node_with_lan();
+    let netns = Path::new("/run/netns").join(&node.netns);
+    let _beside = in_netns(&netns, || TcpListener::bind("127.0.0.53:82").unwrap());
+    let run = |line: &str| node.ok(&Vec::from_iter(line.split(' ')));
+    let is_refused = |address: &str| {
+        let result = in_netns(&netns, || TcpStream::connect(address));
+        result.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    run("service create -q --name web -p 80:80 skep/hello");
+    node.wait("IPv6 responds", || node.get("[::1]:80"));
+    run("service update -q --publish-rm 80 --publish-add 0.0.0.0:80:80 web");
+    run("service create -q --name shared -p 0.0.0.0:82:80 skep/hello");
+    run("run -d --name single -p 0.0.0.0:81:80 skep/hello");
+    for port in 80..=82 {
+        for address in ["192.0.2.1", "127.0.0.1"] {
+            node.wait("IPv4 responds", || node.get(&format!("{address}:{port}")));
+        }
+        assert!(is_refused(&format!("[::1]:{port}")), "port {port} accepts IPv6");
+    }
+    assert_eq!(run("port single 80").trim(), "0.0.0.0:81");
+
+    let task = node.wait_running("web", 1).remove(0);
+    run("service update -q --label-add touched=yes web");
+    assert_eq!(node.wait_running("web", 1)[0]["ID"], task["ID"]);
+    assert!(is_refused("[::1]:80"));
+
+    run("service update -q --publish-rm 80 --publish-add 80:80 web");
+    node.wait("IPv6 responds again", || node.get("[::1]:80"));
+}
+
+#[test]
+fn udp_on_the_ipv4_wildcard_address_answers_from_the_address_that_was_called() {
+    let node = node_with_lan();
+    ip(&node, "addr add 192.0.2.2/24 dev lan");
+    let ports = "-p 0.0.0.0:53:53/udp -p 0.0.0.0:53:53 -p 0.0.0.0:54:53/udp -p 0.0.0.0:54:53";
+    node.ok(&Vec::from_iter(format!("service create -q --name dns {ports} skep/hello").split(' ')));
+    let task = node.wait_running("dns", 1).remove(0);
+    let _server = Dnsmasq::start(task_pid(&task), None, TASK);
+    let dig = |server: &str, port: &str| {
+        let mut dig = node.command("dig");
+        dig.args(["+short", "+time=1", "+tries=1", "-p", port, &format!("@{server}"), "who.test"]);
+        String::from_utf8_lossy(&dig.output().unwrap().stdout).trim() == TASK
+    };
+    for port in ["53", "54"] {
+        for server in ["192.0.2.1", "192.0.2.2"] {
+            node.wait("IPv4 responds", || dig(server, port).then_some(()));
+        }
+        assert!(!dig("::1", port), "port {port} accepts IPv6");
     }
 }

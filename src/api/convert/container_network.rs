@@ -122,7 +122,9 @@ pub(super) fn bindings(task: &Task) -> PortMap {
     for port in task.status.ports.iter().chain(ingress) {
         let key = format!("{}/{}", port.target, port.protocol);
         ports.entry(key).or_default().get_or_insert_default().push(PortBinding {
-            host_ip: port.host_ip.map_or_else(|| "0.0.0.0".to_owned(), |ip| ip.to_string()),
+            host_ip: port
+                .host_ip
+                .map_or_else(|| "0.0.0.0".to_owned(), |ip| ip.to_canonical().to_string()),
             host_port: port.published.to_string(),
         });
     }

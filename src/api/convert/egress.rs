@@ -80,7 +80,7 @@ fn check_without_own_network(task: &TaskSpec, requested: Option<bool>) -> Result
 
 /// Whether the cluster can store the restriction, and all its running nodes can enforce it. The
 /// scheduler would keep a restricted service off an older node.
-fn is_supported(view: &View) -> bool {
+pub(super) fn is_supported(view: &View) -> bool {
     let running = view.nodes.iter().filter(|(_, state)| *state != NodeState::Down);
     let mut node_levels = running.filter_map(|(node, _)| node.description.feature_level);
     view.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= RESTRICT_EGRESS_LEVEL)

@@ -214,7 +214,7 @@ pub(crate) fn port(port: &Port) -> json::PortConfig {
         target_port: u32::from(port.target),
         published_port: u32::from(port.published),
         publish_mode: port.mode.to_string(),
-        host_ip: port.host_ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        host_ip: port.host_ip.map(|ip| ip.to_canonical().to_string()).unwrap_or_default(),
         interface: port.interface.clone(),
         source: source.to_owned(),
         proxy_protocol: proxy_protocol.to_owned(),

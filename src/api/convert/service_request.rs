@@ -1,5 +1,7 @@
 //! Turns a client's service spec into the stored one, with its written values and its warnings.
 
+use std::net::Ipv4Addr;
+
 use serde_json::Value;
 use skep_logic::view::View;
 use skep_model::engine::Driver;
@@ -7,7 +9,8 @@ use skep_model::engine::container_spec::{ContainerSpec, Mount};
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::NetworkAttachmentConfig;
 use skep_model::problem::Problem;
-use skep_model::service::cron_dialects;
+use skep_model::protocol::route::ANY_IPV4;
+use skep_model::service::{Port, cron_dialects};
 use skep_model::spec_check::ValidSpec;
 
 use super::node::LOG_DRIVERS;
@@ -32,6 +35,9 @@ pub fn parse(
     unenforced::check(&written, view)?;
     let container = written.task_template.container_spec.as_ref();
     egress::apply(&mut spec, container.and_then(|it| it.allow_link_local), view, warnings)?;
+    if egress::is_supported(view) {
+        restrict_to_ipv4(&mut spec.endpoint.ports);
+    }
     spec.data_guards = super::data_guards::choose(&written, &spec, view);
     let normalised = service::normalised_spec(&spec);
     let is_legacy = written.task_template.networks.is_empty() && !written.networks.is_empty();
@@ -58,6 +64,14 @@ pub fn parse(
     spec.as_written = as_written::record(view, &written, &normalised);
     // The size limit covers the written values too.
     spec.validate().map_err(|bad| invalid(bad.to_string()))
+}
+
+/// Makes 0.0.0.0 exclude IPv6, as it does in Docker. Nodes enforce this from the same feature level as
+/// the egress restriction.
+fn restrict_to_ipv4(ports: &mut [Port]) {
+    for port in ports.iter_mut().filter(|it| it.host_ip == Some(Ipv4Addr::UNSPECIFIED.into())) {
+        port.host_ip = Some(ANY_IPV4);
+    }
 }
 
 fn task_warnings(spec: &ServiceSpec) -> Vec<String> {

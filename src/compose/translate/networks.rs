@@ -175,12 +175,10 @@ pub(super) fn ports(service: &Field<'_>, networks: &[NetworkAttachmentConfig]) -
             proxy_protocol: extension("proxy_protocol"),
         });
     }
-    // `0.0.0.0:80:80` and `[::]:80:80` are one listener here.
-    let mut wildcards = BTreeSet::new();
-    ports.retain(|port| {
-        let key = (port.published_port, port.target_port, port.protocol.clone());
-        !matches!(port.host_ip.as_str(), "0.0.0.0" | "::") || wildcards.insert(key)
-    });
+    // The listener for `[::]:80:80` also serves IPv4, so it replaces the one for `0.0.0.0:80:80`.
+    let key = |port: &PortConfig| (port.published_port, port.target_port, port.protocol.clone());
+    let dual_stack = BTreeSet::from_iter(ports.iter().filter(|it| it.host_ip == "::").map(key));
+    ports.retain(|port| port.host_ip != "0.0.0.0" || !dual_stack.contains(&key(port)));
     ports
 }
 

@@ -174,7 +174,9 @@ impl PublishedPort {
         let is_local_ip = |ip: IpAddr| {
             ip.is_loopback() || interfaces.values().flatten().any(|local| *local == ip)
         };
-        let applies_here = self.mode == PublishMode::Host || self.key.ip.is_none_or(is_local_ip);
+        let applies_here = self.mode == PublishMode::Host
+            || self.key.is_wildcard()
+            || self.key.ip.is_some_and(is_local_ip);
         let unrestricted = (self.interface.is_empty() && applies_here).then_some(self.key);
         let interface_addresses = interfaces.get(&self.interface).into_iter().flatten();
         let on = |ip: &IpAddr| ListenKey { ip: Some(*ip), ..self.key };

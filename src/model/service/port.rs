@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::route::Source;
+use crate::protocol::route::{ANY_IPV4, Source};
 
 /// One published port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub struct Port {
     /// The node port. In a spec, 0 lets the allocator pick one from 30000–32767.
     pub published: u16,
     pub mode: PublishMode,
-    /// Restricts the port to this node address (Docker's services reject one).
+    /// Restricts the port to this node address (Docker's services reject one), or to [`ANY_IPV4`].
     pub host_ip: Option<IpAddr>,
     /// Restricts the port to the addresses of this interface; empty means all. Mutually exclusive
     /// with `host_ip`.
@@ -27,7 +27,7 @@ pub struct Port {
 }
 
 impl Port {
-    /// The address that the port is bound to, or `None` for all addresses (including 0.0.0.0).
+    /// The address that the port is bound to, or `None` for all addresses of both families.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.host_ip.filter(|ip| !ip.is_unspecified())
@@ -40,7 +40,9 @@ impl Port {
         let interfaces = [self, other].map(|port| &port.interface);
         let distinct_interfaces =
             interfaces.iter().all(|name| !name.is_empty()) && interfaces[0] != interfaces[1];
-        let distinct_addresses = self.address().zip(other.address()).is_some_and(|(a, b)| a != b);
+        let single_address = |port: &Self| port.address().filter(|ip| *ip != ANY_IPV4);
+        let addresses = single_address(self).zip(single_address(other));
+        let distinct_addresses = addresses.is_some_and(|(a, b)| a != b);
         let same = self.published == other.published && self.protocol == other.protocol;
         same && !distinct_interfaces && !distinct_addresses
     }

@@ -47,7 +47,7 @@ pub(crate) fn open(key: &ListenKey, floating_ip: Option<IpAddr>) -> Result<Owned
         open_at(addr, protocol, v6_only, Some(addr.ip()) == floating_ip)
     };
     let result = match key.ip {
-        Some(ip) => open_at(scoped_addr(ip, key.port), key.protocol, true),
+        Some(ip) => open_at(scoped_addr(ip.to_canonical(), key.port), key.protocol, true),
         None => {
             let wildcard = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), key.port);
             match open_at(wildcard, key.protocol, false) {

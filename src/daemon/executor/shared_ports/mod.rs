@@ -22,7 +22,7 @@ use skep_logic::allocator::EPHEMERAL_PORTS;
 use skep_logic::worker::io::RefusedPort;
 use skep_model::problem::Problem;
 use skep_model::protocol::control::{PortError, PortFault, RouteStats};
-use skep_model::protocol::route::{ListenKey, Listener, RouteTable};
+use skep_model::protocol::route::{ANY_IPV4, ListenKey, Listener, RouteTable};
 use skep_model::service::PublishMode;
 
 const DNS_PORT: u16 = 53;
@@ -51,8 +51,13 @@ pub(super) struct SharedPorts {
     programs: BTreeMap<ListenKey, (ListeningSocket, Option<String>)>,
 }
 
-const fn wildcard(key: ListenKey) -> ListenKey {
-    ListenKey::any(key.port, key.protocol)
+/// The wildcard keys with the port and protocol of `key`. A table has at most one of them.
+fn wildcards(key: ListenKey) -> impl Iterator<Item = ListenKey> {
+    [None, Some(ANY_IPV4)].into_iter().map(move |ip| ListenKey { ip, ..key })
+}
+
+fn published_wildcard(table: &RouteTable, key: ListenKey) -> Option<ListenKey> {
+    wildcards(key).find(|wildcard| table.listener(wildcard).is_some())
 }
 
 impl SharedPorts {
@@ -67,20 +72,20 @@ impl SharedPorts {
         for RouteStats { key, .. } in ports.iter().filter(|port| port.fault.is_none()) {
             if key.ip.is_none() {
                 self.inherited.extend((key.port == DNS_PORT).then_some(*key));
-            } else if !key.is_none() && table.listener(&wildcard(*key)).is_some() {
-                self.shared.insert(wildcard(*key));
+            } else if !key.is_none() && !key.is_wildcard() {
+                self.shared.extend(published_wildcard(table, *key));
             }
         }
     }
 
     /// Forgets the ports that `table` no longer has, and shares port 53.
     pub(super) fn update(&mut self, table: &RouteTable) {
-        let is_published = |key: &ListenKey| table.listener(&wildcard(*key)).is_some();
+        let is_published = |key: &ListenKey| table.listener(key).is_some();
         self.shared.retain(is_published);
         self.inherited.retain(is_published);
-        self.conflicts.retain(|key, _| is_published(key));
+        self.conflicts.retain(|key, _| published_wildcard(table, *key).is_some());
         let keys = table.listeners().map(|listener| listener.key);
-        let dns = keys.filter(|key| key.port == DNS_PORT && key.ip.is_none());
+        let dns = keys.filter(|key| key.port == DNS_PORT && key.is_wildcard());
         self.shared.extend(dns.filter(|key| !self.inherited.contains(key)));
     }
 
@@ -97,7 +102,9 @@ impl SharedPorts {
             let is_reserved = |interface: &str| {
                 key.port == DNS_PORT && DNSMASQ_BRIDGES.iter().any(|it| interface.starts_with(it))
             };
-            let usable = addresses.iter().filter(|(interface, _)| !is_reserved(interface));
+            let usable = addresses.iter().filter(|(interface, ip)| {
+                !is_reserved(interface) && (ip.is_ipv4() || key.ip != Some(ANY_IPV4))
+            });
             let keys: BTreeSet<ListenKey> =
                 usable.map(|(_, ip)| ListenKey { ip: Some(*ip), ..*key }).collect();
             let free = keys.into_iter().filter(|key| !self.conflicts.contains_key(key));
@@ -124,7 +131,7 @@ impl SharedPorts {
             // The worker picks another number for a dynamic port that is refused.
             let may_be_dynamic = EPHEMERAL_PORTS.contains(&key.port)
                 && table.listener(key).is_some_and(|it| it.mode == PublishMode::Host);
-            if *fault == PortFault::InUse && key.ip.is_none() && !may_be_dynamic {
+            if *fault == PortFault::InUse && key.is_wildcard() && !may_be_dynamic {
                 let sockets = find_sockets(*key);
                 if !sockets.is_empty() && sockets.iter().all(|it| !it.address.is_unspecified()) {
                     self.shared.insert(*key);
@@ -142,26 +149,28 @@ impl SharedPorts {
         find_sockets: FindSockets<'_>,
     ) -> Vec<RefusedPort> {
         let mut refused = BTreeMap::new();
-        self.programs
-            .retain(|key, _| errors.iter().any(|it| *key == it.key || *key == wildcard(it.key)));
+        self.programs.retain(|key, _| {
+            errors.iter().any(|it| *key == it.key || wildcards(it.key).any(|other| *key == other))
+        });
         for error in errors {
-            let (key, is_shared) = (error.key, self.shared.contains(&wildcard(error.key)));
+            let key = error.key;
+            let shared = wildcards(key).find(|wildcard| self.shared.contains(wildcard));
             match error.fault {
                 // The address has just been removed, or IPv6 is still checking it for duplicates.
-                PortFault::NoSuchAddress if is_shared => {}
-                PortFault::InUse if refused.contains_key(&wildcard(key)) => {}
+                PortFault::NoSuchAddress if shared.is_some() => {}
+                PortFault::InUse if wildcards(key).any(|it| refused.contains_key(&it)) => {}
                 PortFault::InUse => {
                     let sockets = find_sockets(key);
                     let on_all = sockets.iter().find(|it| it.address.is_unspecified());
-                    let on_one =
-                        sockets.iter().find(|socket| key.ip.is_none_or(|ip| ip == socket.address));
-                    match (is_shared, on_all, on_one) {
-                        (true, None, Some(socket)) => {
+                    let on_one = sockets
+                        .iter()
+                        .find(|socket| key.is_wildcard() || key.ip == Some(socket.address));
+                    match (shared, on_all, on_one) {
+                        (Some(_), None, Some(socket)) => {
                             let warning = self.describe(key, Some(*socket), true);
                             self.conflicts.insert(key, warning);
                         }
-                        (true, Some(socket), _) => {
-                            let key = wildcard(key);
+                        (Some(key), Some(socket), _) => {
                             refused.insert(key, self.describe(key, Some(*socket), false));
                         }
                         _ => {

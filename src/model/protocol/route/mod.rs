@@ -35,10 +35,15 @@ pub const BACKENDS_MAX: usize = 1_024;
 mod direct;
 mod overlay;
 
+/// Every IPv4 address of a host, but no IPv6 address. It is the IPv4-mapped form of 0.0.0.0, because
+/// stored ports of feature level 13 use the plain form for both families.
+pub const ANY_IPV4: IpAddr = IpAddr::V6(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped());
+
 /// A listener's identity. Changing any field closes one socket and opens another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ListenKey {
-    /// Only on this address of the host; `None` is every address, IPv4 and IPv6.
+    /// Only on this address of the host. `None` is every address, IPv4 and IPv6, and [`ANY_IPV4`] is
+    /// every IPv4 address.
     pub ip: Option<IpAddr>,
     /// Port on the host, never 0.
     pub port: u16,
@@ -165,10 +170,16 @@ impl ListenKey {
         Self { ip: Some(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port, protocol }
     }
 
+    /// Whether the key stands for every address, or for every IPv4 address.
+    #[must_use]
+    pub fn is_wildcard(&self) -> bool {
+        self.ip.is_none_or(|ip| ip == ANY_IPV4)
+    }
+
     /// Whether the two keys conflict on one host.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        let anywhere = self.ip.is_none() || other.ip.is_none() || self.ip == other.ip;
+        let anywhere = self.is_wildcard() || other.is_wildcard() || self.ip == other.ip;
         anywhere && (self.port, self.protocol) == (other.port, other.protocol)
     }
 
@@ -185,7 +196,7 @@ impl fmt::Display for ListenKey {
         let protocol = self.protocol;
         match self.ip {
             None => write!(f, "{}/{protocol}", self.port),
-            Some(ip) => write!(f, "{}/{protocol}", SocketAddr::new(ip, self.port)),
+            Some(ip) => write!(f, "{}/{protocol}", SocketAddr::new(ip.to_canonical(), self.port)),
         }
     }
 }
@@ -425,6 +436,7 @@ mod tests {
         };
         assert_eq!(key(None).to_string(), "80/udp");
         assert_eq!(key(Some("127.0.0.1")).to_string(), "127.0.0.1:80/udp");
+        assert_eq!(key(Some("::ffff:0.0.0.0")).to_string(), "0.0.0.0:80/udp");
         assert_eq!(key(Some("::1")).to_string(), "[::1]:80/udp");
     }
 }
