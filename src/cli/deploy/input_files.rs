@@ -159,7 +159,7 @@ enum LossKind {
     /// The files are missing or empty, and they were too large for the record.
     LostLargeFiles,
     /// The last deploy has named the files with `--env-file`, and this command has no such option.
-    OmittedEnvFiles,
+    NoEnvFileOption,
 }
 
 impl Loss {
@@ -172,7 +172,7 @@ impl Loss {
             (LossKind::LostFiles | LossKind::LostLargeFiles, _) => {
                 "those files are now missing or empty"
             }
-            (LossKind::OmittedEnvFiles, _) => "this command has no --env-file",
+            (LossKind::NoEnvFileOption, _) => "this command has no --env-file",
         };
         Problem::new(format!("the last deploy of project {project} read {files}, but {change}"))
             .single_line()
@@ -188,7 +188,7 @@ impl Loss {
                 "The managers have no copy of such a large file: take it from a backup or from \
                  another copy of the folder.",
             ),
-            LossKind::OmittedEnvFiles => {
+            LossKind::NoEnvFileOption => {
                 let paths = self.files.iter().map(|file| self.directory.join(file));
                 let flags = paths.map(|path| format!("--env-file {}", path_argument(&path)));
                 cause.advise(format!("Add {}.", Vec::from_iter(flags).join(" ")))
@@ -269,7 +269,7 @@ impl Folder<'_> {
             paths = self.lost_large_files(record);
         }
         if paths.is_empty() {
-            kind = LossKind::OmittedEnvFiles;
+            kind = LossKind::NoEnvFileOption;
             paths = self.omitted_env_files(name, record, &lost);
         }
         if paths.is_empty() {

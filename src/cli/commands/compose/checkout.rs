@@ -83,15 +83,11 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             false => format!("WARNING: {path:?} changes the project: add --force to set it aside."),
         });
     }
-    if let Some(warning) = project_files::omission_warning(&project) {
-        ctx.warn(&warning.advise("take the current version from a backup or another folder"))?;
-    }
+    let remedy = "take the current version from a backup or another folder";
+    project_files::warn_of_omitted_files(&project, remedy, ctx)?;
     mark_current(args, &project, &folder, ctx)?;
-    notes.push(format!(
-        "The project was deployed with '{}' in {}.",
-        deploy_command(&project),
-        project.directory
-    ));
+    let (command, directory) = (deploy_command(&project), &project.directory);
+    notes.push(format!("The project was deployed with '{command}' in {directory}."));
     if folder != Path::new(&project.directory) {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }

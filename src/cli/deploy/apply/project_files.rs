@@ -151,25 +151,28 @@ pub(crate) fn is_last_folder(files: &ProjectFiles, state: &ProjectState) -> bool
 }
 
 /// Names the files that the record lacks, if there are any.
-pub(crate) fn omission_warning(project: &ProjectFiles) -> Option<Problem> {
+pub(crate) fn warn_of_omitted_files(
+    project: &ProjectFiles,
+    remedy: &str,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
     let paths = Vec::from_iter(project.omitted_files.iter().map(|file| file.path.as_str()));
-    (!paths.is_empty()).then(|| {
-        Problem::new(format!(
-            "the project's files exceed {} KiB, so the managers have no copy of {}",
-            FILES_BYTES_MAX >> 10,
-            paths.join(", ")
-        ))
-        .single_line()
-    })
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let cause = format!(
+        "the project's files exceed {} KiB, so the managers have no copy of {}",
+        FILES_BYTES_MAX >> 10,
+        paths.join(", ")
+    );
+    ctx.warn(&Problem::new(cause).single_line().advise(remedy))
 }
 
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.
 pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Result<(), CliError> {
     let mut project = project.clone();
     project.omit_largest_files();
-    if let Some(warning) = omission_warning(&project) {
-        ctx.warn(&warning.advise("keep one on another machine"))?;
-    }
+    warn_of_omitted_files(&project, "keep one on another machine", ctx)?;
     match ctx.client.post(&path(name), &project) {
         // A manager of an older release keeps no files.
         Err(error) if !error.is_not_found() => ctx.print_error(&format!(
