@@ -22,7 +22,7 @@ use skep_compose::translate::clean;
 use skep_model::engine::project::{ProjectFile, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
-use super::apply::project_files;
+use super::apply::{failed_deploy, project_files};
 use super::load::{HostFiles, LoadOptions, load_silently};
 use crate::HOST_VARIABLE;
 use crate::client::Client;
@@ -151,6 +151,8 @@ pub(crate) struct Loss {
     /// The files, relative to `directory` if they are inside it.
     files: Vec<String>,
     kind: LossKind,
+    /// A failed deploy has changed services since, and the managers have its newer copy of the files.
+    has_newer_copy: bool,
 }
 
 enum LossKind {
@@ -207,6 +209,9 @@ impl Loss {
             words.push(format!("-H {}", argument(client.host())));
         }
         words.push("compose checkout".to_owned());
+        if self.has_newer_copy {
+            words.push("--failed".to_owned());
+        }
         words.extend(self.files.iter().map(|file| format!("--only {}", argument(file))));
         words.push(format!("-o {} {}", path_argument(&self.directory), argument(&self.project)));
         words.join(" ")
@@ -275,9 +280,19 @@ impl Folder<'_> {
         if paths.is_empty() {
             return None;
         }
+        let has_newer_copy = failed_deploy::files(name, record.clone()).is_ok_and(|newer| {
+            let lost = self.lost_files(&newer);
+            paths.iter().all(|path| lost.contains_key(path))
+        });
         let files = paths.iter().map(|path| path.strip_prefix(self.directory).unwrap_or(path));
         let files = files.map(|path| path.display().to_string()).collect();
-        Some(Loss { project: name.to_owned(), directory: self.directory.to_owned(), files, kind })
+        Some(Loss {
+            project: name.to_owned(),
+            directory: self.directory.to_owned(),
+            files,
+            kind,
+            has_newer_copy,
+        })
     }
 
     fn lost_files(&self, record: &ProjectFiles) -> Contents {

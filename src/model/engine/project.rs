@@ -41,7 +41,7 @@ engine! {
         always {
             /// The full names of the services that run its definitions.
             services: Vec<String>,
-            /// The manager to which it was sent.
+            /// The manager to which it was sent. Empty once a checkout has replaced its folder.
             node_id: String = "NodeID",
             directory: String,
             options: Vec<String>,

@@ -101,9 +101,17 @@ fn mark_current(
     folder: &Path,
     ctx: &Context,
 ) -> Result<(), CliError> {
+    let mut project = project.clone();
+    if let Some(failed) = &mut project.failed_deploy
+        && folder == Path::new(&failed.directory)
+    {
+        // The older files in that folder no longer mean that the user has undone the change.
+        failed.node_id.clear();
+        ctx.client.post(&project_files::path(&args.project), &project)?;
+    }
     if args.force && !args.failed && folder == Path::new(&project.directory) {
         // The folder is current again, so a deploy from it replaces no newer files.
-        ctx.client.post(&project_files::path(&args.project), project)?;
+        ctx.client.post(&project_files::path(&args.project), &project)?;
     } else {
         // A later deploy from elsewhere then makes this folder outdated.
         let change =

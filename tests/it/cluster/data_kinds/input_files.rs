@@ -249,6 +249,30 @@ fn a_restored_backup_starts_without_the_files_of_a_later_deploy() {
 }
 
 #[test]
+fn the_folder_of_a_partly_failed_deploy_gets_the_files_that_its_services_run() {
+    let site = Site::new(1);
+    let file = "services:\n  \
+        db: {image: plain, pull_policy: never, environment: ['KEY=${KEY:-changeme}']}\n  \
+        import: {image: plain, pull_policy: never, command: [sh, -c, 'exit ${STATUS:-0}']}\n";
+    site.put(PI1, "~/app/compose.yaml", file);
+    site.put(PI1, "~/app/.env", "KEY=old\n");
+    site.run(UP);
+    let newer = "KEY=new\nSTATUS=3\n";
+    site.put(PI1, "~/app/.env", newer);
+    site.fails(UP);
+    assert_password(&site, "new");
+
+    remove(&site, ".env");
+    site.follow(&assert_refused(&site, UP, ".env"), "compose checkout");
+    assert_eq!(content(&site, ".env"), newer);
+
+    site.run("compose checkout --force app");
+    site.follow(&site.fails(UP), "compose checkout --failed");
+    assert_eq!(content(&site, ".env"), newer);
+    assert_password(&site, "new");
+}
+
+#[test]
 fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
     let mut site = Site::new(1);
     let write = |site: &Site, key: &str, script: &str| {
