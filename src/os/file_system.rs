@@ -66,6 +66,21 @@ impl FileSystem {
     }
 }
 
+/// The mount points strictly below `path` that have a disk or a network share. `path` has no
+/// symbolic links.
+///
+/// # Errors
+/// When the kernel's mount table cannot be read.
+pub fn disks_below(path: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(disks_in_table(path, &std::fs::read(MOUNTINFO)?))
+}
+
+fn disks_in_table(path: &Path, mountinfo: &[u8]) -> Vec<PathBuf> {
+    let mounts = mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse);
+    let below = mounts.filter(|mount| mount.point != path && mount.point.starts_with(path));
+    below.filter(Mount::stores_data).map(|mount| mount.point).collect()
+}
+
 /// An ID of the file system at `path` that stays the same across reboots, unlike its device number.
 /// `None` if it has none, as on NFS, or if udev does not know it.
 #[must_use]
@@ -118,6 +133,15 @@ impl Mount {
         })
     }
 
+    /// Whether the source is a block device, a network share or a pool. A squashfs image is an
+    /// installed program.
+    fn stores_data(&self) -> bool {
+        let is_device = self.source.starts_with("/dev/") && self.kind != "squashfs";
+        let is_share = self.source.starts_with("//") || self.source.contains(':');
+        let is_pool = matches!(&*self.kind, "zfs" | "fuse.mergerfs");
+        (is_device || is_share || is_pool) && !self.is_in_memory()
+    }
+
     fn is_in_memory(&self) -> bool {
         MEMORY_TYPES.contains(&self.kind.as_str())
             || MEMORY_DEVICES.iter().any(|prefix| self.source.starts_with(prefix))
@@ -146,6 +170,24 @@ fn is_shut_down(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_disks_and_shares_count_below_a_path() {
+        let table = b"\
+            1 0 8:1 / /mnt rw - ext4 /dev/sda1 rw\n\
+            2 1 8:2 / /mnt/usb rw - exfat /dev/sdb1 rw\n\
+            3 1 0:1 / /mnt/nas rw - nfs4 nas:/films rw\n\
+            4 1 0:2 / /mnt/share rw - cifs //nas/music rw\n\
+            5 1 0:3 / /mnt/tank rw - zfs tank/data rw\n\
+            6 1 0:4 / /mnt/scratch rw - tmpfs tmpfs rw\n\
+            7 1 9:0 / /mnt/log rw - ext4 /dev/zram1 rw\n\
+            8 1 7:0 / /mnt/snap ro - squashfs /dev/loop0 ro\n\
+            9 1 0:5 / /mnt/merged rw - overlay overlay rw\n\
+            10 1 0:6 / /mnt/auto rw - autofs systemd-1 rw\n\
+            11 0 8:3 / /mnt2 rw - ext4 /dev/sdc1 rw\n";
+        let expected = ["/mnt/usb", "/mnt/nas", "/mnt/share", "/mnt/tank"].map(PathBuf::from);
+        assert_eq!(disks_in_table(Path::new("/mnt"), table), expected);
+    }
 
     #[test]
     fn mounts_are_classified() {

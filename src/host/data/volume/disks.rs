@@ -17,14 +17,19 @@
 //!
 //! Files below an unused mount point were hidden while the disk was mounted, so they are older than
 //! those on the disk. `skep volume accept-disk` ends a wait.
+//!
+//! A bind also shows the disks that are mounted below its source. Its record lists those that were
+//! mounted when it was first used, and later ones that fstab lists. Each has a record of its own. A
+//! stick that the user mounts there for a while therefore does not become part of the data.
 
+use std::cell::LazyCell;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skep_archive::mounts::resolve;
-use skep_base::collections::BTreeMap;
+use skep_archive::mounts::{listed_in_fstab, resolve};
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume::{KIND_DIRECTORY, KIND_FILE};
@@ -54,6 +59,8 @@ type Records = BTreeMap<DataName, Record>;
 struct Record {
     disk: Disk,
     is_directory: bool,
+    /// The mount points below the path on which its services depend.
+    inner_disks: BTreeSet<DataName>,
 }
 
 /// A mounted file system.
@@ -75,6 +82,8 @@ struct Found {
     is_directory: bool,
     /// The path is a directory or a regular file, and its file system outlasts a reboot.
     is_persistent: bool,
+    /// The disks that are mounted below the path.
+    inner_disks: Vec<PathBuf>,
 }
 
 impl Disk {
@@ -104,8 +113,10 @@ impl Found {
         let status = status::inspect(path, false)?;
         let file_system = FileSystem::of(path).context("find the mount of", path)?;
         let is_directory = status.kind == KIND_DIRECTORY;
+        let resolved = resolve(path);
         Ok(Self {
-            path: resolve(path),
+            inner_disks: file_system::disks_below(&resolved).context("list the mounts in", path)?,
+            path: resolved,
             has_files: status.has_content,
             is_directory,
             is_persistent: (is_directory || status.kind == KIND_FILE)
@@ -120,40 +131,63 @@ impl Found {
 }
 
 impl Volumes {
-    /// Fails if the disk of a volume or bind source is missing, or an empty one has replaced it.
-    /// Otherwise records the disk. Writes nothing if the record is current.
+    /// Fails if a disk of a volume or bind source is missing, or an empty one has replaced it.
+    /// Otherwise records the disks. Writes nothing if the records are current.
     pub(crate) fn check_recorded_disk(&self, name: &DataName) -> Result<(), DataError> {
-        let Some(name) = self.record_name(name) else { return Ok(()) };
+        let record = self.check_own_disk(name)?;
+        for mount_point in record.iter().flat_map(|record| &record.inner_disks) {
+            self.check_own_disk(mount_point)?;
+        }
+        Ok(())
+    }
+
+    /// Checks and records the disk that has the path itself. Returns its record, if it has one.
+    fn check_own_disk(&self, name: &DataName) -> Result<Option<Record>, DataError> {
+        let Some(name) = self.record_name(name) else { return Ok(None) };
         let recorded = self.read_disks()?.remove(&name);
         if recorded.is_none() && !name.is_bind() && self.is_beside_data_root(&name) {
-            return Ok(());
+            return Ok(None);
         }
         let found = match self.find_disk(&name) {
             Ok(found) => found,
             // An NFS server may refuse root a directory that the task's user can read.
-            Err(DataError::File(_)) => return Ok(()),
+            Err(DataError::File(_)) => return Ok(recorded),
             Err(error) => return Err(error),
         };
         if recorded.as_ref().is_some_and(|it| it.disk.is_replaced_by(&found)) {
             return Err(DataError::WrongData { name, mismatch: Mismatch::OtherDisk });
         }
+        let inner_disks = self.needed_inner_disks(recorded.as_ref(), &found);
         let Found { mut disk, is_directory, is_persistent: true, .. } = found else {
-            return Ok(());
+            return Ok(recorded);
         };
         // Early in a boot, udev may not have published the ID yet.
         if let Some(old) = recorded.as_ref().filter(|it| it.disk.mount_point == disk.mount_point) {
             disk.id = disk.id.or_else(|| old.disk.id.clone());
         }
-        let record = Record { disk, is_directory };
+        let record = Record { disk, is_directory, inner_disks };
         if recorded.as_ref() != Some(&record) {
             // A full or read-only data root must not keep a task from starting.
             log_err_chain!(
                 warn,
-                self.store_disk(&name, record),
+                self.store_disk(&name, record.clone()),
                 "cannot record the disk of {name}"
             );
         }
-        Ok(())
+        Ok(Some(record))
+    }
+
+    /// The new value of [`Record::inner_disks`].
+    fn needed_inner_disks(&self, recorded: Option<&Record>, found: &Found) -> BTreeSet<DataName> {
+        let listed = LazyCell::new(|| listed_in_fstab().unwrap_or_default());
+        let is_needed = |mount_point: &&PathBuf| {
+            // skep itself mounts and unmounts the volumes with driver options.
+            !mount_point.starts_with(&self.mounter.data_root)
+                && (recorded.is_none() || listed.iter().any(|it| resolve(it) == **mount_point))
+        };
+        let mounted = found.inner_disks.iter().filter(is_needed).map(|it| DataName::from_path(it));
+        let earlier = recorded.into_iter().flat_map(|record| record.inner_disks.iter().cloned());
+        earlier.chain(mounted).collect()
     }
 
     /// Whether a task would wait for the recorded disk of this data. Records nothing.
@@ -305,6 +339,7 @@ mod tests {
                     has_files,
                     is_directory: true,
                     is_persistent: true,
+                    inner_disks: Vec::new(),
                 })
             });
             assert_eq!(waits, [waits_if_empty, waits_with_files], "{case}");
@@ -313,7 +348,8 @@ mod tests {
 
     #[test]
     fn the_file_format_is_stable() {
-        let record = Record { disk: disk("/ssd", "1234-ABCD"), is_directory: true };
+        let inner_disks = BTreeSet::from(["/ssd/db/archive".into()]);
+        let record = Record { disk: disk("/ssd", "1234-ABCD"), is_directory: true, inner_disks };
         let records = Records::from([("/ssd/db".into(), record)]);
         let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -16,16 +16,20 @@ const OTHER_DISK: &str = "is no longer on the disk that held it on pi2";
 impl Site {
     /// Mounts a disk at `~/ssd` of pi2 until its next boot. A disk with a new label is empty.
     fn mount_by_hand(&self, label: &str) {
+        self.mount_by_hand_at(label, "~/ssd");
+    }
+
+    fn mount_by_hand_at(&self, label: &str, mount_point: &str) {
         let node = &self.cluster.nodes[PI2];
         let image = node.dir.join(format!("{label}.img"));
         if !image.exists() {
             File::create(&image).unwrap().set_len(32 << 20).unwrap();
             run_checked(Command::new("mkfs.ext4").arg("-qF").arg(&image));
         }
-        fs::create_dir_all(self.path(PI2, "~/ssd")).unwrap();
+        fs::create_dir_all(self.path(PI2, mount_point)).unwrap();
         let mut mount = Command::new("nsenter");
         mount.args(["--mount", "--target", &node.daemon_pid().to_string(), "mount", "-o", "loop"]);
-        run_checked(mount.arg(image).arg(self.expand("~/ssd")));
+        run_checked(mount.arg(image).arg(self.expand(mount_point)));
     }
 
     fn reboot(&mut self, n: usize) {
@@ -92,6 +96,27 @@ fn a_disk_that_was_mounted_by_hand_is_awaited_and_its_standby_keeps_the_data() {
     site.run(&site.remedy(&errors, "volume promote", "~/ssd"));
     site.wait_on("db", PI1);
     assert_eq!(site.read("db", "/data/rows"), "first\n");
+}
+
+#[test]
+fn a_service_waits_for_a_disk_below_its_bind_but_not_for_a_later_stick() {
+    let mut site = Site::new(2);
+    site.mount_by_hand("first");
+    let create = "service create -q --constraint node.hostname==pi2 --name media";
+    site.run(&format!("{create} --mount type=bind,src=~/,dst=/data plain"));
+    site.run("exec media sh -c 'echo film >/data/ssd/film; sync'");
+    site.mount_by_hand_at("stick", "~/usb");
+    site.run("service update -q --force media");
+
+    site.reboot(PI2);
+    site.wait_for_task_error("media", OTHER_DISK);
+    site.mount_by_hand("first");
+    site.wait_for_file("media", "/data/ssd/film", "film\n");
+
+    site.reboot(PI2);
+    let errors = site.wait_for_task_error("media", OTHER_DISK);
+    site.run(&site.remedy(&errors, "volume accept-disk", "~/ssd"));
+    site.wait_for_output("exec media echo runs", "runs\n");
 }
 
 #[test]
