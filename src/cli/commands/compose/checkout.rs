@@ -28,11 +28,12 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(Problem::new("name a project").run("see", "skep compose ls")));
     }
     let route = project_files::path(&args.project);
-    let mut project: ProjectFiles = ctx.client.get(&route)?;
+    let record: ProjectFiles = ctx.client.get(&route)?;
     if args.forget {
         ctx.client.post(&route, &ProjectFiles::default())?;
         return ctx.print_line(&args.project);
     }
+    let mut project = record.clone();
     if args.failed {
         project = failed_deploy::files(&args.project, project)?;
     } else if let Some(failed) = &project.failed_deploy {
@@ -85,7 +86,7 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     }
     let remedy = "take the current version from a backup or another folder";
     project_files::warn_of_omitted_files(&project, remedy, ctx)?;
-    mark_current(args, &project, &folder, ctx)?;
+    mark_current(args, record, &folder, ctx)?;
     let (command, directory) = (deploy_command(&project), &project.directory);
     notes.push(format!("The project was deployed with '{command}' in {directory}."));
     if folder != Path::new(&project.directory) {
@@ -97,25 +98,24 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
 /// Records that the folder has the project's current files.
 fn mark_current(
     args: &Checkout,
-    project: &ProjectFiles,
+    mut record: ProjectFiles,
     folder: &Path,
     ctx: &Context,
 ) -> Result<(), CliError> {
-    let mut project = project.clone();
-    if let Some(failed) = &mut project.failed_deploy
-        && folder == Path::new(&failed.directory)
-    {
-        // The older files in that folder no longer mean that the user has undone the change.
-        failed.node_id.clear();
-        ctx.client.post(&project_files::path(&args.project), &project)?;
-    }
-    if args.force && !args.failed && folder == Path::new(&project.directory) {
+    let directory = folder.display().to_string();
+    failed_deploy::record_checkout(
+        &args.project,
+        &mut record,
+        &directory,
+        !args.failed,
+        &ctx.client,
+    )?;
+    if args.force && !args.failed && folder == Path::new(&record.directory) {
         // The folder is current again, so a deploy from it replaces no newer files.
-        ctx.client.post(&project_files::path(&args.project), &project)?;
+        ctx.client.post(&project_files::path(&args.project), &record)?;
     } else {
         // A later deploy from elsewhere then makes this folder outdated.
-        let change =
-            ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
+        let change = ProjectChange { current_folder: directory, ..<_>::default() };
         report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
     }
     Ok(())

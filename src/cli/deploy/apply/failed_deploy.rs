@@ -5,7 +5,7 @@
 //! record therefore also gets the files of the failed deploy, until the next one succeeds.
 
 use skep_base::collections::BTreeSet;
-use skep_model::engine::project::{FILES_BYTES_MAX, FailedDeploy, ProjectFiles};
+use skep_model::engine::project::{CheckoutFolder, FILES_BYTES_MAX, FailedDeploy, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 
 use super::project_files;
@@ -13,6 +13,9 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::message::own_names;
+
+/// The most older checkouts in a record. A further one replaces the oldest.
+const OLDER_CHECKOUTS_MAX: usize = 16;
 
 /// Adds a failed deploy of `files` to the project's record. The `changed` services run its definitions.
 pub(super) fn record(
@@ -22,24 +25,57 @@ pub(super) fn record(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     let Some(mut record) = project_files::fetch(project, &ctx.client)? else { return Ok(()) };
-    let earlier = record.failed_deploy.take().map(|it| it.services).unwrap_or_default();
-    let services = Vec::from_iter(BTreeSet::from_iter(earlier.into_iter().chain(changed)));
+    let FailedDeploy { services, mut older_checkouts, .. } =
+        record.failed_deploy.take().unwrap_or_default();
+    let services = Vec::from_iter(BTreeSet::from_iter(services.into_iter().chain(changed)));
     if services.is_empty() || record.checksum() == files.checksum() {
         return Ok(());
     }
     let fits = record.size() + files.size() <= FILES_BYTES_MAX;
+    let folder = checkout_folder(&files.directory, &ctx.client)?;
+    older_checkouts.retain(|other| *other != folder);
     record.failed_deploy = Some(FailedDeploy {
         services,
-        node_id: ctx.client.brief_info()?.swarm.node_id,
-        directory: files.directory.clone(),
+        node_id: folder.node_id,
+        directory: folder.directory,
+        older_checkouts,
         options: files.options.clone(),
         files: if fits { files.files.clone() } else { Vec::new() },
     });
     project_files::store(project, &record, ctx)
 }
 
-/// Refuses to use the recorded files in another folder than that of the failed deploy. In that
-/// folder, the same files mean that the user has undone the change.
+/// Notes in `record` whether a checkout has given a folder the files from before the failed deploy.
+/// Stores the record if that has changed it.
+pub(crate) fn record_checkout(
+    project: &str,
+    record: &mut ProjectFiles,
+    directory: &str,
+    is_older: bool,
+    client: &Client,
+) -> Result<(), CliError> {
+    let Some(failed) = &mut record.failed_deploy else { return Ok(()) };
+    let (folder, checkouts) = (checkout_folder(directory, client)?, &mut failed.older_checkouts);
+    if checkouts.contains(&folder) == is_older {
+        return Ok(());
+    }
+    if is_older {
+        checkouts.drain(..checkouts.len().saturating_sub(OLDER_CHECKOUTS_MAX - 1));
+        checkouts.push(folder);
+    } else {
+        checkouts.retain(|other| *other != folder);
+    }
+    client.post(&project_files::path(project), record).map(drop)
+}
+
+fn checkout_folder(directory: &str, client: &Client) -> Result<CheckoutFolder, CliError> {
+    let node_id = client.brief_info()?.swarm.node_id;
+    Ok(CheckoutFolder { node_id, directory: directory.to_owned() })
+}
+
+/// Refuses a folder that lacks the changes of the failed deploy. That is a checkout of the older
+/// files, even after an edit, and any other copy of them. In the folder of the failed deploy, the
+/// older files mean that the user has undone the change by hand.
 pub(crate) fn check_not_undone(
     project: &str,
     files: &ProjectFiles,
@@ -48,10 +84,10 @@ pub(crate) fn check_not_undone(
 ) -> Result<(), CliError> {
     let Some(record) = record else { return Ok(()) };
     let Some(failed) = &record.failed_deploy else { return Ok(()) };
-    if record.checksum() != files.checksum()
-        || (failed.directory == files.directory
-            && failed.node_id == client.brief_info()?.swarm.node_id)
-    {
+    let folder = checkout_folder(&files.directory, client)?;
+    let is_failed_folder = failed.directory == folder.directory && failed.node_id == folder.node_id;
+    let is_older_copy = record.checksum() == files.checksum() && !is_failed_folder;
+    if !is_older_copy && !failed.older_checkouts.contains(&folder) {
         return Ok(());
     }
     let problem = explain(project, failed, &format!(" -o {}", argument(&files.directory)));

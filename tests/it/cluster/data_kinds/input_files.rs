@@ -296,9 +296,13 @@ fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
     for line in [BACKUP, "compose run -T --rm db true"] {
         assert_has(&site.fails(line), &["a later deploy has changed"]);
     }
+    // An edit does not bring the failed deploy's changes into the folder.
+    site.put(PI1, "~/other/compose.override.yaml", "services: {db: {labels: [edited=yes]}}");
     let refusal = site.fails(UP);
     assert_password(&site, "new");
     site.follow(&refusal, "compose checkout --failed");
+    let backup = site.run(BACKUP).err;
+    assert_has(&backup, &["has an edit whose deploy has failed"]);
     let files = ["app", "other"].map(|it| site.path(PI1, &format!("~/{it}/compose.yaml")));
     assert_eq!(fs::read(&files[0]).unwrap(), fs::read(&files[1]).unwrap());
 

@@ -106,12 +106,13 @@ fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<Problem> {
     let edited = saved.files.iter().filter(|file| {
         deployed.files.iter().any(|old| is_same(old, file) && old.data != file.data)
     });
-    edited
-        .map(|file| {
-            Problem::new(format!("{} has an edit that was not deployed", file.path))
-                .about(&file.path)
-        })
-        .collect()
+    let describe = |file: &ProjectFile| {
+        let mut failed_files = deployed.failed_deploy.iter().flat_map(|failed| &failed.files);
+        let has_failed = failed_files.any(|failed| failed.data == file.data);
+        let state = if has_failed { "whose deploy has failed" } else { "that was not deployed" };
+        Problem::new(format!("{} has an edit {state}", file.path)).about(&file.path)
+    };
+    edited.map(describe).collect()
 }
 
 fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {
