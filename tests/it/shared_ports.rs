@@ -159,6 +159,21 @@ fn a_port_on_the_ipv4_wildcard_address_refuses_ipv6_clients() {
 }
 
 #[test]
+fn a_port_on_the_ipv6_wildcard_address_needs_its_ipv4_twin() {
+    let node = node_with_lan();
+    let run = |line: &str| node.skep(&Vec::from_iter(line.split(' ')));
+    for command in ["service create -q", "run -d"] {
+        let refusal = run(&format!("{command} -p [::]:80:80 skep/hello"));
+        assert!(refusal.code != 0 && refusal.err.contains("omit the address"), "{refusal:?}");
+    }
+    let both = run("run -d -p 0.0.0.0:80:80 -p [::]:80:80 skep/hello");
+    assert_eq!(both.code, 0, "{both:?}");
+    for address in ["127.0.0.1:80", "[::1]:80"] {
+        node.wait("the port responds", || node.get(address));
+    }
+}
+
+#[test]
 fn udp_on_the_ipv4_wildcard_address_answers_from_the_address_that_was_called() {
     let node = node_with_lan();
     ip(&node, "addr add 192.0.2.2/24 dev lan");

@@ -3,9 +3,11 @@
 //! Earlier releases stored them with a warning. A service that already has one may keep it, so that
 //! it can still be scaled, updated and rolled back.
 
+use std::net::Ipv6Addr;
+
 use skep_logic::view::View;
 use skep_model::engine::container_spec::{ContainerSpec, Mount};
-use skep_model::engine::service::ServiceSpec;
+use skep_model::engine::service::{PortConfig, ServiceSpec};
 use skep_model::network_options::check_driver_option;
 use skep_model::problem::Problem;
 
@@ -41,7 +43,20 @@ fn find(spec: &ServiceSpec) -> Vec<Problem> {
         problems.extend(security_profile(container));
         problems.extend(container.mounts.iter().filter_map(misplaced_mount_option));
     }
+    let ports = spec.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
+    problems.extend(ports.filter_map(ipv6_only_port));
     problems
+}
+
+/// In Docker, the address `[::]` closes a port to IPv4 clients.
+fn ipv6_only_port(port: &PortConfig) -> Option<Problem> {
+    (port.host_ip.parse() == Ok(Ipv6Addr::UNSPECIFIED)).then(|| {
+        Problem::new(format!(
+            "skep cannot close port {} on [::] to IPv4 clients",
+            port.published_port
+        ))
+        .advise("omit the address to accept IPv4 and IPv6, or name one IPv6 address of the node")
+    })
 }
 
 fn security_profile(container: &ContainerSpec) -> Option<Problem> {

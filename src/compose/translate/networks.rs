@@ -175,11 +175,20 @@ pub(super) fn ports(service: &Field<'_>, networks: &[NetworkAttachmentConfig]) -
             proxy_protocol: extension("proxy_protocol"),
         });
     }
-    // The listener for `[::]:80:80` also serves IPv4, so it replaces the one for `0.0.0.0:80:80`.
-    let key = |port: &PortConfig| (port.published_port, port.target_port, port.protocol.clone());
-    let dual_stack = BTreeSet::from_iter(ports.iter().filter(|it| it.host_ip == "::").map(key));
-    ports.retain(|port| port.host_ip != "0.0.0.0" || !dual_stack.contains(&key(port)));
+    merge_address_families(&mut ports);
     ports
+}
+
+/// Replaces `0.0.0.0:80:80` and `[::]:80:80` with one port that listens on both address families.
+fn merge_address_families(ports: &mut Vec<PortConfig>) {
+    let key = |port: &PortConfig| (port.published_port, port.target_port, port.protocol.clone());
+    let is_any_ipv4 = |port: &PortConfig| matches!(port.host_ip.as_str(), "" | "0.0.0.0");
+    let ipv4 = BTreeSet::from_iter(ports.iter().filter(|port| is_any_ipv4(port)).map(key));
+    let twins = ports.extract_if(.., |port| port.host_ip == "::" && ipv4.contains(&key(port)));
+    let merged = BTreeSet::from_iter(twins.map(|port| key(&port)));
+    for port in ports.iter_mut().filter(|port| is_any_ipv4(port) && merged.contains(&key(port))) {
+        port.host_ip.clear();
+    }
 }
 
 /// Whether a port is restricted to one address or one interface of its node.

@@ -202,7 +202,7 @@ fn network_keys() {
             ("network_mode: none", "TaskTemplate/Networks", json!([{"Target": "none"}])),
             (host, "TaskTemplate/Networks", json!([{"Target": "host"}])),
             ("ports: ['127.0.0.1:8080:80']", "EndpointSpec/Ports", private),
-            ("ports: ['0.0.0.0:80:80', '[::]:80:80']", "EndpointSpec/Ports/0/HostIP", "::".into()),
+            ("ports: ['0.0.0.0:80:80', '[::]:80:80']", "EndpointSpec/Ports/0/HostIP", Value::Null),
             ("ports: ['0.0.0.0:80:80', '[::]:80:80']", "EndpointSpec/Ports/1", Value::Null),
             (extended, "EndpointSpec/Ports/0/Interface", json!("eth0")),
         ],
