@@ -37,7 +37,8 @@ pub(super) fn get(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply
     }
 }
 
-/// `POST /skep/project-files?name=NAME`. A body without files deletes the stored ones.
+/// `POST /skep/project-files?name=NAME`. A body without files deletes the stored ones. The files'
+/// directory becomes the project's current folder, unless the request has `keep-folder=1`.
 pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let project: ProjectFiles = request.json()?;
     let (view, name) = (engine.view()?, request.query.text("name").to_owned());
@@ -46,15 +47,10 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     }
     let payload = serde_json::to_vec(&project).map_err(|it| ApiError::invalid(it.to_string()))?;
     let old = view.project_files.iter().find(|it| it.name == name);
-    if !project.files.is_empty() {
+    if !project.files.is_empty() && !request.query.flag("keep-folder") {
         let old: Option<ProjectFiles> =
             old.and_then(|it| crate::request::decode_json(&it.payload).ok());
-        // A failed deploy leaves the folder of the last successful one as the current one.
-        let is_failure = project.failed_deploy.is_some()
-            && old.iter().all(|old| old.failed_deploy != project.failed_deploy);
-        if !is_failure {
-            record_folder(engine, &view, &name, &project, old.as_ref())?;
-        }
+        record_folder(engine, &view, &name, &project, old.as_ref())?;
     }
     let command = match old {
         old if project.files.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),

@@ -117,7 +117,7 @@ pub struct Build {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "checkout", note = "PROJECT")]
 pub struct Checkout {
-    /// write the files of a later deploy that has changed services and then failed
+    /// write the files of a later deploy that has changed services and has not succeeded
     #[argh(switch)]
     pub failed: bool,
     /// replace files that differ

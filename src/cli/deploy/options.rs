@@ -40,6 +40,8 @@ pub(crate) struct DeployOptions {
     pub files: Option<ProjectFiles>,
     /// The managers have no files of the project yet.
     pub lacks_recorded_files: bool,
+    /// The deploy is a step of `compose update --from`, which records its own failure.
+    pub is_revision: bool,
     /// The revision that becomes the current one once the deploy has succeeded.
     pub revision: Option<Revision>,
 }

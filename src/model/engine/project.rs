@@ -36,29 +36,18 @@ engine! {
         }
     }
 
-    /// A deploy after the last successful one, which has changed some services before it failed.
+    /// A deploy after the last successful one, which has changed services and has not succeeded.
+    /// It has failed, was killed, or is still running.
     FailedDeploy {
         always {
             /// The full names of the services that run its definitions.
             services: Vec<String>,
-            /// The manager to which it was sent.
+            /// The manager to which it was sent. Empty once a checkout has replaced its folder.
             node_id: String = "NodeID",
             directory: String,
             options: Vec<String>,
             /// Empty if they do not fit beside the files of the successful deploy.
             files: Vec<ProjectFile>,
-        }
-        omit {
-            /// The folders into which a checkout has since written the older files.
-            older_checkouts: Vec<CheckoutFolder>,
-        }
-    }
-
-    CheckoutFolder {
-        always {
-            /// The manager that the checkout has called.
-            node_id: String = "NodeID",
-            directory: String,
         }
     }
 
@@ -270,7 +259,6 @@ mod tests {
             directory: "/app".into(),
             options: Vec::new(),
             files: vec![file.clone()],
-            older_checkouts: vec![CheckoutFolder { node_id: "n2".into(), directory: "/b".into() }],
         });
         let files = ProjectFiles {
             directory: "/app".into(),

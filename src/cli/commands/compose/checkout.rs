@@ -28,20 +28,21 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(Problem::new("name a project").run("see", "skep compose ls")));
     }
     let route = project_files::path(&args.project);
-    let record: ProjectFiles = ctx.client.get(&route)?;
+    let mut project: ProjectFiles = ctx.client.get(&route)?;
     if args.forget {
         ctx.client.post(&route, &ProjectFiles::default())?;
         return ctx.print_line(&args.project);
     }
-    let mut project = record.clone();
     if args.failed {
         project = failed_deploy::files(&args.project, project)?;
     } else if let Some(failed) = &project.failed_deploy {
         let output = args.output.as_ref().map(|it| format!(" -o {}", argument(it)));
-        ctx.warn(&failed_deploy::explain(&args.project, failed, &output.unwrap_or_default()))?;
+        let (subject, output) = ("the recorded files lack", output.unwrap_or_default());
+        ctx.warn(&failed_deploy::explain(&args.project, failed, subject, &output))?;
     }
     let folder = args.output.as_ref().unwrap_or(&project.directory);
     let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
+    failed_deploy::record_older_checkout(&args.project, &mut project, &folder, &ctx.client)?;
     if !args.only.is_empty() {
         return write_named_files(args, &project, &folder, ctx);
     }
@@ -86,7 +87,7 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     }
     let remedy = "take the current version from a backup or another folder";
     project_files::warn_of_omitted_files(&project, remedy, ctx)?;
-    mark_current(args, record, &folder, ctx)?;
+    mark_current(args, &project, &folder, ctx)?;
     let (command, directory) = (deploy_command(&project), &project.directory);
     notes.push(format!("The project was deployed with '{command}' in {directory}."));
     if folder != Path::new(&project.directory) {
@@ -98,24 +99,17 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
 /// Records that the folder has the project's current files.
 fn mark_current(
     args: &Checkout,
-    mut record: ProjectFiles,
+    project: &ProjectFiles,
     folder: &Path,
     ctx: &Context,
 ) -> Result<(), CliError> {
-    let directory = folder.display().to_string();
-    failed_deploy::record_checkout(
-        &args.project,
-        &mut record,
-        &directory,
-        !args.failed,
-        &ctx.client,
-    )?;
-    if args.force && !args.failed && folder == Path::new(&record.directory) {
+    if args.force && !args.failed && folder == Path::new(&project.directory) {
         // The folder is current again, so a deploy from it replaces no newer files.
-        ctx.client.post(&project_files::path(&args.project), &record)?;
+        ctx.client.post(&project_files::path(&args.project), project)?;
     } else {
         // A later deploy from elsewhere then makes this folder outdated.
-        let change = ProjectChange { current_folder: directory, ..<_>::default() };
+        let change =
+            ProjectChange { current_folder: folder.display().to_string(), ..<_>::default() };
         report(ProjectClient::new(&ctx.client, &args.project, &[]).change(&change));
     }
     Ok(())
@@ -141,8 +135,8 @@ fn deploy_command(project: &ProjectFiles) -> String {
     format!("skep stack deploy{flags}{name}")
 }
 
-/// Writes the files of `--only`, and leaves the rest of the folder and the project's record as they
-/// are. The user has typed these paths, so they may be outside the folder.
+/// Writes the files of `--only`, and leaves the rest of the folder and the project's current folder as
+/// they are. The user has typed these paths, so they may be outside the folder.
 fn write_named_files(
     args: &Checkout,
     project: &ProjectFiles,

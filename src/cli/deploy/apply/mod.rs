@@ -90,11 +90,20 @@ fn roll_out(
     observer: Observer<'_>,
 ) -> Result<(), CliError> {
     let mut rollout = Rollout::new(plan, options);
+    let attempt = match &options.files {
+        Some(files) if !options.is_revision => failed_deploy::Attempt::begin(
+            &plan.stack,
+            files,
+            rollout.planned_services(),
+            &ctx.client,
+        )?,
+        _ => None,
+    };
     let result = rollout.run(ctx, observer);
     if result.is_err()
-        && let Some(files) = &options.files
+        && let Some(attempt) = attempt
     {
-        report(failed_deploy::record(&plan.stack, files, rollout.changed_services(), ctx));
+        report(attempt.record_changes(rollout.changed_services(), &ctx.client));
     }
     result.and_then(|()| record_success(&plan.stack, options, ctx))
 }

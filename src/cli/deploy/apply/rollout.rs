@@ -124,14 +124,19 @@ impl<'a> Rollout<'a> {
         self.result(&snapshot)
     }
 
-    /// The services that the rollout has given a new definition, and that work with it.
-    pub(crate) fn changed_services(&self) -> Vec<String> {
-        let works = |it: &Progress| it.converged && it.failure.is_none();
-        let changed = self.plan.services.iter().filter(|service| {
-            (service.current.is_none() || service.changes_definition())
-                && self.progress.get(service.name()).is_some_and(works)
-        });
+    /// The services that get a new definition if the rollout succeeds.
+    pub(crate) fn planned_services(&self) -> Vec<String> {
+        let services = self.plan.services.iter();
+        let changed = services.filter(|it| it.current.is_none() || it.changes_definition());
         changed.map(|service| service.name().to_owned()).collect()
+    }
+
+    /// The services that the rollout has given a new definition, and that have not failed with it.
+    pub(crate) fn changed_services(&self) -> Vec<String> {
+        let mut names = self.planned_services();
+        names
+            .retain(|name| self.progress.get(name.as_str()).is_some_and(|it| it.failure.is_none()));
+        names
     }
 
     fn run_hooks(&mut self, ctx: &mut Context, before: &Snapshot) -> Result<(), CliError> {

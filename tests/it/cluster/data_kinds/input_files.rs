@@ -266,10 +266,45 @@ fn the_folder_of_a_partly_failed_deploy_gets_the_files_that_its_services_run() {
     site.follow(&assert_refused(&site, UP, ".env"), "compose checkout");
     assert_eq!(content(&site, ".env"), newer);
 
+    remove(&site, ".env");
+    for checkout in ["compose checkout --only .env app", "compose checkout --force app"] {
+        site.run(checkout);
+        site.follow(&site.fails(UP), "compose checkout --failed");
+        assert_eq!(content(&site, ".env"), newer);
+        assert_password(&site, "new");
+    }
+
+    // A fix that has the changes of the failed deploy needs no flag.
     site.run("compose checkout --force app");
-    site.follow(&site.fails(UP), "compose checkout --failed");
-    assert_eq!(content(&site, ".env"), newer);
+    site.put(PI1, "~/app/.env", "KEY=new\n");
+    site.run(UP);
+}
+
+#[test]
+fn an_edited_clone_does_not_undo_a_deploy_that_was_killed() {
+    let mut site = Site::new(1);
+    let file = |key: &str, check: &str| {
+        format!(
+            "name: app\nservices:\n  db: {{image: plain, pull_policy: never, environment: [KEY={key}]}}\n  \
+             web:\n    image: plain\n    pull_policy: never\n    \
+             healthcheck: {{test: '{check}', interval: 1s, start_period: 1h}}\n"
+        )
+    };
+    site.put(PI1, "~/app/compose.yaml", &file("old", "true"));
+    site.run(UP);
+    site.put(PI1, "~/app/compose.yaml", &file("new", "false"));
+    let mut deploy = super::interruptions::spawn(&site, "compose up --wait");
+    site.wait_for_output("compose exec -T db sh -c 'echo $KEY'", "new\n");
+    deploy.kill().unwrap();
+    deploy.wait().unwrap();
+
+    fs::create_dir(site.path(PI1, "~/clone")).unwrap();
+    site.folder = "clone";
+    site.put(PI1, "~/clone/compose.yaml", &(file("old", "true") + "# An edit\n"));
+    assert_has(&site.fails(UP), &["compose.yaml lacks", "db, web", "checkout --failed"]);
     assert_password(&site, "new");
+    site.put(PI1, "~/clone/compose.yaml", &file("new", "true"));
+    site.run(UP);
 }
 
 #[test]
@@ -292,9 +327,9 @@ fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
     fs::create_dir(site.path(PI1, "~/other")).unwrap();
     site.folder = "other";
     let warning = site.run("compose checkout -o . app").err;
-    assert_has(&warning, &["a later deploy has changed app_db before it failed"]);
+    assert_has(&warning, &["has changed app_db and has not succeeded"]);
     for line in [BACKUP, "compose run -T --rm db true"] {
-        assert_has(&site.fails(line), &["a later deploy has changed"]);
+        assert_has(&site.fails(line), &["has not succeeded"]);
     }
     // An edit does not bring the failed deploy's changes into the folder.
     site.put(PI1, "~/other/compose.override.yaml", "services: {db: {labels: [edited=yes]}}");

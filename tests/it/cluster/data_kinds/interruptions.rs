@@ -4,7 +4,7 @@ use std::process::{Child, Stdio};
 
 use super::fixture::{PI1, PI2, Site};
 
-fn spawn(site: &Site, line: &str) -> Child {
+pub(super) fn spawn(site: &Site, line: &str) -> Child {
     let mut command = site.node().command(&site.node().program);
     command.args(line.split(' ')).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command.spawn().unwrap()

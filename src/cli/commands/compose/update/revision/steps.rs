@@ -101,6 +101,7 @@ impl Steps<'_> {
             with_registry_auth: true,
             build: BuildPolicy::Never,
             change_addresses: true,
+            is_revision: true,
             ..DeployOptions::default()
         }
     }
