@@ -84,7 +84,11 @@ impl PassError {
     /// An operation on the file at `path`, which is relative to the root, failed.
     fn file(operation: &str, path: &str, error: &io::Error) -> Self {
         let reason = match error.kind() {
-            io::ErrorKind::CrossesDevices => "it is a mount point; unmount it first".to_owned(),
+            io::ErrorKind::CrossesDevices => {
+                "it is a mount point; unmount it, or mount its disk outside \
+                the data and bind it separately"
+                    .to_owned()
+            }
             _ => error.to_string(),
         };
         Self::of_disk(is_full(error), format!("cannot {operation} {path:?}: {reason}"))

@@ -100,7 +100,7 @@ fn explain_not_mounted(point: &Path, path: &Path) -> Problem {
         .about_all([point, path])
         .separated_by(". ")
         .mention("Connect its disk, and run", command)
-        .advise(" on that node")
+        .advise(" on that node. If the disk is gone for good, remove it from /etc/fstab")
 }
 
 impl From<DataError> for HostError {
@@ -154,7 +154,8 @@ mod tests {
         assert_eq!(
             problem.to_string(),
             "waiting for /my disk to be mounted: it is in /etc/fstab and holds /my disk/db. Connect \
-             its disk, and run 'mount /my\\ disk' on that node"
+             its disk, and run 'mount /my\\ disk' on that node. If the disk is gone for good, remove \
+             it from /etc/fstab"
         );
         assert_eq!(Vec::from_iter(problem.commands()), ["mount /my\\ disk"]);
         assert_eq!(problem.names, ["/my disk", "/my disk/db"]);

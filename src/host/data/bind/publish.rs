@@ -41,11 +41,15 @@ impl Volumes {
         weakest: Obstacle,
     ) -> Result<(), DataError> {
         self.obstacle(path)?.filter(|it| *it <= weakest).map_or(Ok(()), |obstacle| {
+            let remedy = match obstacle {
+                Obstacle::InnerMount => {
+                    "unmount the disks below it, and move their files back to them afterwards"
+                }
+                _ => "bind a directory inside it",
+            };
             Err(DataError::Volume(
-                Problem::new(format!(
-                    "cannot replace {path:?}, because {obstacle}: bind a directory inside it"
-                ))
-                .about(path.display()),
+                Problem::new(format!("cannot replace {path:?}, because {obstacle}: {remedy}"))
+                    .about(path.display()),
             ))
         })
     }

@@ -19,8 +19,9 @@
 //! those on the disk. `skep volume accept-disk` ends a wait.
 //!
 //! A bind also shows the disks that are mounted below its source. Its record lists those that were
-//! mounted when it was first used, and later ones that fstab lists. Each has a record of its own. A
-//! stick that the user mounts there for a while therefore does not become part of the data.
+//! mounted when it was first used, and later ones that fstab lists or that already have a record.
+//! A stick that the user mounts there for a while therefore does not become part of the data. Each
+//! listed disk has a record of its own.
 
 use std::cell::LazyCell;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -144,7 +145,8 @@ impl Volumes {
     /// Checks and records the disk that has the path itself. Returns its record, if it has one.
     fn check_own_disk(&self, name: &DataName) -> Result<Option<Record>, DataError> {
         let Some(name) = self.record_name(name) else { return Ok(None) };
-        let recorded = self.read_disks()?.remove(&name);
+        let mut records = self.read_disks()?;
+        let recorded = records.remove(&name);
         if recorded.is_none() && !name.is_bind() && self.is_beside_data_root(&name) {
             return Ok(None);
         }
@@ -157,7 +159,7 @@ impl Volumes {
         if recorded.as_ref().is_some_and(|it| it.disk.is_replaced_by(&found)) {
             return Err(DataError::WrongData { name, mismatch: Mismatch::OtherDisk });
         }
-        let inner_disks = self.needed_inner_disks(recorded.as_ref(), &found);
+        let inner_disks = self.needed_inner_disks(recorded.as_ref(), &found, &records);
         let Found { mut disk, is_directory, is_persistent: true, .. } = found else {
             return Ok(recorded);
         };
@@ -178,12 +180,19 @@ impl Volumes {
     }
 
     /// The new value of [`Record::inner_disks`].
-    fn needed_inner_disks(&self, recorded: Option<&Record>, found: &Found) -> BTreeSet<DataName> {
+    fn needed_inner_disks(
+        &self,
+        recorded: Option<&Record>,
+        found: &Found,
+        others: &Records,
+    ) -> BTreeSet<DataName> {
         let listed = LazyCell::new(|| listed_in_fstab().unwrap_or_default());
         let is_needed = |mount_point: &&PathBuf| {
             // skep itself mounts and unmounts the volumes with driver options.
             !mount_point.starts_with(&self.mounter.data_root)
-                && (recorded.is_none() || listed.iter().any(|it| resolve(it) == **mount_point))
+                && (recorded.is_none()
+                    || others.values().any(|it| it.disk.mount_point() == *mount_point)
+                    || listed.iter().any(|it| resolve(it) == **mount_point))
         };
         let mounted = found.inner_disks.iter().filter(is_needed).map(|it| DataName::from_path(it));
         let earlier = recorded.into_iter().flat_map(|record| record.inner_disks.iter().cloned());

@@ -120,6 +120,18 @@ fn a_service_waits_for_a_disk_below_its_bind_but_not_for_a_later_stick() {
 }
 
 #[test]
+fn a_bind_waits_for_a_later_disk_below_it_that_holds_other_data() {
+    let mut site = Site::new(2);
+    let create = "service create -q --constraint node.hostname==pi2";
+    site.run(&format!("{create} --name media --mount type=bind,src=~/,dst=/data,ro plain"));
+    site.mount_by_hand("first");
+    site.run(&format!("{create} --name films --mount type=bind,src=~/ssd,dst=/data,ro plain"));
+    site.run("service update -q --force media");
+    site.reboot(PI2);
+    site.wait_for_task_error("media", OTHER_DISK);
+}
+
+#[test]
 fn one_command_accepts_a_swapped_disk_for_every_kind_of_mount() {
     let mut site = Site::new(2);
     site.mount_by_hand("first");
