@@ -162,15 +162,20 @@ fn a_port_on_the_ipv4_wildcard_address_refuses_ipv6_clients() {
 fn a_port_on_the_ipv6_wildcard_address_needs_its_ipv4_twin() {
     let node = node_with_lan();
     let run = |line: &str| node.skep(&Vec::from_iter(line.split(' ')));
-    for command in ["service create -q", "run -d"] {
+    for command in ["service create -q", "run -d", "service create -q -p 0.0.0.0:80:80"] {
         let refusal = run(&format!("{command} -p [::]:80:80 skep/hello"));
-        assert!(refusal.code != 0 && refusal.err.contains("omit the address"), "{refusal:?}");
+        assert!(
+            refusal.code != 0 && refusal.err.contains("once without an address"),
+            "{refusal:?}"
+        );
     }
     let both = run("run -d -p 0.0.0.0:80:80 -p [::]:80:80 skep/hello");
     assert_eq!(both.code, 0, "{both:?}");
     for address in ["127.0.0.1:80", "[::1]:80"] {
         node.wait("the port responds", || node.get(address));
     }
+    assert_eq!(run("run -d -p [::1]:81:80 skep/hello").code, 0);
+    assert!(run("ps").out.contains(" [::1]:81->80/tcp"), "{:?}", run("ps"));
 }
 
 #[test]

@@ -31,8 +31,8 @@ pub fn parse(
     view: &View,
     warnings: &mut Vec<Problem>,
 ) -> Result<ValidSpec, ApiError> {
-    let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
     unenforced::check(&written, view)?;
+    let mut spec = service_spec::parse(written.clone(), &view.networks)?.into_spec();
     let container = written.task_template.container_spec.as_ref();
     egress::apply(&mut spec, container.and_then(|it| it.allow_link_local), view, warnings)?;
     if egress::is_supported(view) {

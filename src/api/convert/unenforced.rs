@@ -55,7 +55,10 @@ fn ipv6_only_port(port: &PortConfig) -> Option<Problem> {
             "skep cannot close port {} on [::] to IPv4 clients",
             port.published_port
         ))
-        .advise("omit the address to accept IPv4 and IPv6, or name one IPv6 address of the node")
+        .advise(
+            "publish it once without an address to accept IPv4 and IPv6, or name one IPv6 address \
+             of the node",
+        )
     })
 }
 

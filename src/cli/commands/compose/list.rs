@@ -14,6 +14,7 @@ use skep_model::task::TaskState;
 use crate::args::compose::{Ls, Ps};
 use crate::client::project::ProjectClient;
 use crate::client::{Client, nodes};
+use crate::commands::container::host_and_port;
 use crate::commands::container::ls::{COMMAND_CHARS, details};
 use crate::context::Context;
 use crate::deploy::cluster;
@@ -196,7 +197,8 @@ fn container_row(
     let ports =
         ingress.chain(&task.status.port_status.ports).filter(|_| task.verdict.has_process());
     let describe = |it: &PortConfig| {
-        format!("{}:{}->{}/{}", address(it), it.published_port, it.target_port, it.protocol)
+        let published = host_and_port(address(it), it.published_port);
+        format!("{published}->{}/{}", it.target_port, it.protocol)
     };
     let publisher = |it: &PortConfig| {
         json!({

@@ -116,6 +116,6 @@ fn port(port: &SummaryPort) -> String {
     let private = format!("{}/{}", port.private_port, port.r#type);
     match port.public_port {
         0 => private,
-        public => format!("{}:{public}->{private}", port.ip),
+        public => format!("{}->{private}", super::host_and_port(&port.ip, public)),
     }
 }

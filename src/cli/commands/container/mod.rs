@@ -176,6 +176,11 @@ pub(super) fn wait(client: &Client, container: &str) -> Result<u8, CliError> {
     Ok(json::decode::<ContainerWait>(&text)?.status_code.try_into().unwrap_or(u8::MAX))
 }
 
+/// `ADDRESS:PORT`, with an IPv6 address in brackets.
+pub(super) fn host_and_port(address: &str, port: impl std::fmt::Display) -> String {
+    if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
+}
+
 /// The container's published ports, each as `PORT/PROTOCOL` and `ADDRESS:PORT`. Fails if `wanted` is
 /// not among them.
 pub(super) fn published_ports(
@@ -189,8 +194,7 @@ pub(super) fn published_ports(
         let is_wanted = wanted.is_none_or(|it| it == port || Some(it) == port.strip_suffix("/tcp"));
         for PortBinding { host_ip, host_port } in bindings.filter(|_| is_wanted).unwrap_or_default()
         {
-            let host = if host_ip.contains(':') { format!("[{host_ip}]") } else { host_ip };
-            ports.push((port.clone(), format!("{host}:{host_port}")));
+            ports.push((port.clone(), host_and_port(&host_ip, host_port)));
         }
     }
     match wanted.filter(|_| ports.is_empty()) {
