@@ -44,22 +44,30 @@ impl<'a> Attempt<'a> {
             return Ok(None);
         };
         let attempt = Self { project, files, record };
-        attempt.record_changes(planned, client)?;
+        attempt.add_to(attempt.record.clone(), planned, client)?;
         Ok(Some(attempt))
     }
 
-    /// Records the services that have the definitions of this deploy.
-    pub(super) fn record_changes(
+    /// Replaces the planned services with those that the failed deploy has really changed.
+    pub(super) fn fail(self, changed: Vec<String>, client: &Client) -> Result<(), CliError> {
+        let Some(current) = project_files::fetch(self.project, client)? else { return Ok(()) };
+        // Another deploy may have succeeded meanwhile, and its record must stay.
+        let is_replaced = current.checksum() != self.record.checksum();
+        self.add_to(if is_replaced { current } else { self.record.clone() }, changed, client)
+    }
+
+    /// Stores `record` with this deploy as its failed one, unless `services` is empty.
+    fn add_to(
         &self,
-        changed: Vec<String>,
+        mut record: ProjectFiles,
+        services: Vec<String>,
         client: &Client,
     ) -> Result<(), CliError> {
-        let mut record = self.record.clone();
-        if !changed.is_empty() {
+        if !services.is_empty() && record.checksum() != self.files.checksum() {
             let earlier = record.failed_deploy.take().map(|it| it.services).unwrap_or_default();
             let fits = record.size() + self.files.size() <= FILES_BYTES_MAX;
             record.failed_deploy = Some(FailedDeploy {
-                services: Vec::from_iter(BTreeSet::from_iter(earlier.into_iter().chain(changed))),
+                services: Vec::from_iter(BTreeSet::from_iter(earlier.into_iter().chain(services))),
                 node_id: client.brief_info()?.swarm.node_id,
                 directory: self.files.directory.clone(),
                 options: self.files.options.clone(),
@@ -129,7 +137,7 @@ fn lines_of(directory: &str, files: &[ProjectFile]) -> Lines {
 }
 
 /// A file that the failed deploy has changed, and that has none of those changes in `files`. It
-/// still has every line that the deploy has removed, and no line that the deploy has added.
+/// has no line that the deploy has added. If the deploy has removed lines, it still has one of them.
 fn find_older_file(
     record: &ProjectFiles,
     failed: &FailedDeploy,
@@ -142,9 +150,9 @@ fn find_older_file(
     let is_older = |name: &&String| {
         let [before, after, now] =
             [&before, &after, &now].map(|version| version.get(*name).unwrap_or(&no_lines));
-        before != after
-            && before.difference(after).all(|removed| now.contains(removed))
-            && after.difference(before).all(|added| !now.contains(added))
+        let has_added_line = after.difference(before).any(|added| now.contains(added));
+        let has_removed_line = before.difference(after).any(|removed| now.contains(removed));
+        before != after && !has_added_line && (has_removed_line || before.is_subset(after))
     };
     after.keys().find(is_older).cloned()
 }
@@ -210,7 +218,8 @@ mod tests {
         for (case, texts, expected) in [
             ("the failed files", ["db\napp:2\nwbe\n", "A=1"], None),
             ("the typo is fixed", ["db\napp:2\nweb\n", "A=1"], None),
-            ("a later version", ["db\napp:3\nweb\n", "A=1"], None),
+            ("a later version", ["db\napp:3\nweb:3\n", "A=1"], None),
+            ("with an edit of a changed line", ["db\napp:1\nweb:3\n", "A=1"], Some("compose.yaml")),
             ("the older file", ["db\napp:1\nweb\n", "A=1"], Some("compose.yaml")),
             ("with other line ends", ["db\r\napp:1\r\nweb", "A=1"], Some("compose.yaml")),
             ("with an unrelated edit", ["db2\napp:1\nweb\n# x\n", "A=1"], Some("compose.yaml")),

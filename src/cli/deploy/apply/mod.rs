@@ -103,7 +103,7 @@ fn roll_out(
     if result.is_err()
         && let Some(attempt) = attempt
     {
-        report(attempt.record_changes(rollout.changed_services(), &ctx.client));
+        report(attempt.fail(rollout.changed_services(), &ctx.client));
     }
     result.and_then(|()| record_success(&plan.stack, options, ctx))
 }
