@@ -5,6 +5,7 @@ use skep_model::image::reference::strip_digest;
 
 use crate::args::service::Ls;
 use crate::client::query::Filters;
+use crate::commands::container::host_and_port;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::format::{Listing, Row, row};
@@ -115,7 +116,7 @@ fn ports(ports: &[PortConfig]) -> String {
         let ip = if port.host_ip.is_empty() { "*" } else { &port.host_ip };
         let (published, target) =
             (format_range(port.published_port, *extra), format_range(port.target_port, *extra));
-        format!("{ip}:{published}->{target}/{}", port.protocol)
+        format!("{}->{target}/{}", host_and_port(ip, published), port.protocol)
     });
     formatted.collect::<Vec<_>>().join(", ")
 }
@@ -141,5 +142,7 @@ mod tests {
             port(9000, 1, "host"),
         ];
         assert_eq!(ports(&all), "*:80-81->80-81/tcp, *:82->90/tcp, *:8080->80/tcp");
+        let on_ipv6 = PortConfig { host_ip: "fd00::1".to_owned(), ..port(80, 80, "ingress") };
+        assert_eq!(ports(&[on_ipv6]), "[fd00::1]:80->80/tcp");
     }
 }

@@ -141,7 +141,9 @@ impl Standbys {
         if reason != Reason::Restore {
             return self.volumes.check_claims(data).map_err(|error| match error {
                 DataError::WrongData { name, mismatch } => {
-                    PassError::Failed(mismatch.explain_with(&name, THIS_NODE, true))
+                    // The standby has no copy of a disk that is mounted below the data.
+                    let has_standby = data.contains(&name);
+                    PassError::Failed(mismatch.explain_with(&name, THIS_NODE, has_standby))
                 }
                 error => error.into(),
             });
