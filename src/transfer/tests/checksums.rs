@@ -228,14 +228,14 @@ fn a_deferred_verification_tells_damage_from_the_writes_of_services() {
     let (root, pending) = (&pair.trees.source, pair.trees.base.join("pending"));
     let live = Tree::default().with(&name, root.clone());
     overwrite(&root.join("db"), 1_000_000);
-    verification.defer(&name, &live, "boot", &pending).unwrap();
+    verification.defer(&name, &live, "boot", &pending, None).unwrap();
     overwrite(&root.join("photos/quiet"), 0);
     fs::remove_file(root.join("removed")).unwrap();
     fs::write(root.join("next"), "more content").unwrap();
     fs::rename(root.join("next"), root.join("replaced")).unwrap();
     let verify = |boot_id| {
         let mut damaged = Vec::new();
-        let totals = deferred::verify(&pending, &live, boot_id, &mut |sentence| {
+        let totals = deferred::verify(&pending, &live, boot_id, <_>::default(), &mut |sentence| {
             damaged.push(sentence);
             Ok(())
         });

@@ -2,8 +2,10 @@
 //!
 //! Before the services start, [`Verification::defer`] stores the remaining checksums with the inode
 //! and the ctime of each file. The kernel changes a file's ctime before it changes the content. A
-//! difference is therefore damage only if the file still has that inode and ctime afterwards. A file
-//! that a service has changed is skipped.
+//! difference is therefore damage only if the file still has that inode and ctime afterwards.
+//!
+//! A busy database changes its files at once. So the write hint watches the large files, and a
+//! difference is also damage if no service has written that block. Any other changed file is skipped.
 //!
 //! A power cut can keep a write and lose its ctime. After a reboot, the files that services were
 //! likely to write are therefore skipped too.
@@ -16,17 +18,20 @@ use std::time::{Duration, Instant};
 
 use nix::sys::stat::fstat;
 use serde::{Deserialize, Serialize};
+use skep_base::collections::BTreeMap;
 use skep_model::data_name::DataName;
 
 use super::frames::{FrameReader, FrameWriter};
 use super::verify::{Remaining, Verdict, Verification};
 use crate::PassError;
 use crate::content::ChunkBuffer;
-use crate::rounds::Tree;
+use crate::rounds::blocks::Content;
+use crate::rounds::hint::{Hints, Watch};
 use crate::rounds::stamp::{self, Status};
+use crate::rounds::{Tree, tree};
 
-/// Services are likely to write to a file that was modified within this time before the last round.
-const RECENT_WRITE_SECS: i64 = 24 * 3_600;
+/// The most files of one member that are watched. Each watch delays the services a little.
+const WATCHES_MAX: usize = 4_096;
 
 /// Longer than the coarsest granularity of timestamps.
 const TIMESTAMP_WAIT_MAX: Duration = Duration::from_millis(1_200);
@@ -54,23 +59,52 @@ pub struct Totals {
     pub skipped: u64,
 }
 
+/// The watches of the large files that remain to be verified, by their paths in the [`Tree`].
+#[derive(Debug, Default)]
+pub struct Watches(BTreeMap<Vec<u8>, Box<Watch>>);
+
+impl Watches {
+    /// Starts to watch the file if the hint works on its file system, which has `directory`.
+    fn add(
+        &mut self,
+        remaining: &Remaining,
+        file: &File,
+        directory: &File,
+        hints: &mut Hints,
+    ) -> io::Result<()> {
+        if !remaining.is_large() || self.0.len() == WATCHES_MAX {
+            return Ok(());
+        }
+        let content = Content { file: tree::read(file)?, size: remaining.file.length };
+        if let Some(mut watch) = hints.watch(directory, &content, true) {
+            watch.changes(&content, &[], false)?;
+            watch.finish();
+            self.0.insert(remaining.path.clone(), watch);
+        }
+        Ok(())
+    }
+}
+
 impl Verification {
     /// Stores the remaining files of the member `name` at `path`, durably. `live` has the published
-    /// files, which no service has used yet.
+    /// files, which no service has used yet. With `hints` and a directory on the same file
+    /// system, the large files are watched.
     pub fn defer(
         &self,
         name: &DataName,
         live: &Tree,
         boot_id: &str,
         path: &Path,
-    ) -> Result<(), PassError> {
+        mut hints: Option<(Hints, File)>,
+    ) -> Result<Watches, PassError> {
         let failed = |error| PassError::file("write", &path.to_string_lossy(), &error);
         let root = live.open(Tree::key(name).as_bytes())?;
         if !root.is_some_and(|(root, _)| stamp::is_reliable(&root).unwrap_or(false)) {
             let reason = "the file system does not report all writes of the services";
             return Err(PassError::Failed(reason.into()));
         }
-        let recent = (self.time.0 / 1_000_000).cast_signed() - RECENT_WRITE_SECS;
+        let mut watches = Watches::default();
+        hints.iter_mut().for_each(|(hints, _)| hints.begin_round());
         let wait_until = Instant::now() + TIMESTAMP_WAIT_MAX;
         let mut writer = FrameWriter::create(path.with_extension("new")).map_err(failed)?;
         for remaining in self.remaining_in(name) {
@@ -83,12 +117,16 @@ impl Verification {
                     && stat.len() == remaining.file.length);
             if stat.is_file() && is_from_copy {
                 wait_for_later_ctime(&file, wait_until).map_err(failed)?;
-                let boot_id = (seconds > recent).then(|| boot_id.to_owned());
+                if let Some((hints, directory)) = &mut hints {
+                    let added = watches.add(remaining, &file, directory, hints);
+                    log_err!(warn, added, "cannot watch {:?}", live.display(&remaining.path));
+                }
+                let boot_id = remaining.is_recent(self.time).then(|| boot_id.to_owned());
                 let deferred = DeferredFile { remaining, stamp: stamp_of(&stat), boot_id };
                 writer.append(&deferred).map_err(failed)?;
             }
         }
-        writer.install(path).map_err(failed)
+        writer.install(path).map_err(failed).map(|()| watches)
     }
 }
 
@@ -106,6 +144,7 @@ pub fn verify(
     path: &Path,
     live: &Tree,
     boot_id: &str,
+    mut watches: Watches,
     report: &mut dyn FnMut(String) -> Result<(), PassError>,
 ) -> Result<Totals, PassError> {
     let failed = |error| PassError::file("read", &path.to_string_lossy(), &error);
@@ -115,7 +154,8 @@ pub fn verify(
     };
     while let Some(files) = reader.next_frame().map_err(failed)? {
         for mut file in files {
-            let verdict = file.verify(live, boot_id, &mut buffer).unwrap_or_else(|error| {
+            let watch = watches.0.remove(&file.remaining.path);
+            let verdict = file.verify(live, boot_id, watch, &mut buffer).unwrap_or_else(|error| {
                 log::warn!("cannot verify a file of a promoted copy: {error}");
                 None
             });
@@ -133,24 +173,40 @@ pub fn verify(
 }
 
 impl DeferredFile {
-    /// `None` if a service may have changed the file.
+    /// `None` if a service may have changed any part of the file.
     fn verify(
         &mut self,
         live: &Tree,
         boot_id: &str,
+        watch: Option<Box<Watch>>,
         buffer: &mut ChunkBuffer,
     ) -> Result<Option<Verdict>, PassError> {
         if self.boot_id.as_ref().is_some_and(|stored| stored != boot_id) {
             return Ok(None);
         }
         let opened = live.open(&self.remaining.path)?;
-        let Some((file, stat)) = opened.filter(|(_, stat)| stamp_of(stat) == self.stamp) else {
+        let Some((file, stat)) = opened.filter(|(_, stat)| stat.ino() == self.stamp.0) else {
             return Ok(None);
         };
-        let verdict = self
-            .remaining
-            .verify(&file, stat.len(), buffer, None)
-            .and_then(|verdict| Ok((stamp_of(&file.metadata()?) == self.stamp).then_some(verdict)));
+        let verdict = match (self.verify_if_unchanged(&file, &stat, buffer), watch) {
+            (Ok(None), Some(mut watch)) => {
+                self.remaining.verify_unwritten(&file, &mut watch, buffer)
+            }
+            (verdict, _) => verdict,
+        };
         verdict.map_err(|error| live.error("read", &self.remaining.path, &error))
+    }
+
+    fn verify_if_unchanged(
+        &mut self,
+        file: &File,
+        stat: &Metadata,
+        buffer: &mut ChunkBuffer,
+    ) -> io::Result<Option<Verdict>> {
+        if stamp_of(stat) != self.stamp {
+            return Ok(None);
+        }
+        let verdict = self.remaining.verify(file, stat.len(), buffer, None)?;
+        Ok((stamp_of(&file.metadata()?) == self.stamp).then_some(verdict))
     }
 }

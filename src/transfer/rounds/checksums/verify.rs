@@ -1,10 +1,11 @@
 //! Compares the files of a copy with their checksums, as far as a deadline allows.
 //!
-//! The most recently modified files come first. The services will probably write to those soon, and
-//! a file cannot be verified after that.
+//! The most recently modified files come first, because the services will probably write to those
+//! soon. The small ones among them precede the large ones, which `deferred` can verify after a write.
 
 use std::fs::File;
 use std::io;
+use std::ops::ControlFlow;
 use std::time::Instant;
 
 use nix::libc::{EBADMSG, EIO, EUCLEAN};
@@ -16,7 +17,11 @@ use super::{Checksums, FileChecksums, PointId, UNKNOWN, checksum, root_key};
 use crate::PassError;
 use crate::content::{BLOCK_BYTES, ChunkBuffer};
 use crate::rounds::blocks::{self, Content, READ_BLOCKS};
+use crate::rounds::hint::{BlockSet, CHANGING_BYTES_MIN, Watch};
 use crate::rounds::{Tree, tree};
+
+/// Services are likely to write to a file that was modified within this time before the last round.
+const RECENT_WRITE_SECS: i64 = 24 * 3_600;
 
 /// The progress of the verification of one copy.
 #[derive(Debug, Default)]
@@ -45,6 +50,21 @@ pub(super) enum Verdict {
     OutOfTime,
 }
 
+impl Verdict {
+    fn of(has_difference: io::Result<bool>) -> io::Result<Self> {
+        match has_difference {
+            Ok(false) => Ok(Self::Intact),
+            Ok(true) => Ok(Self::Damaged("does not match its checksums".to_owned())),
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Ok(Self::OutOfTime),
+            // The disk or the file system reports the damage itself.
+            Err(error) if matches!(error.raw_os_error(), Some(EIO | EBADMSG | EUCLEAN)) => {
+                Ok(Self::Damaged(format!("cannot be read ({error})")))
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
 impl Verification {
     pub(crate) fn new(checksums: Checksums, point: PointId) -> Self {
         let has_checksums = |file: &FileChecksums| {
@@ -53,7 +73,7 @@ impl Verification {
         let files = checksums.files.into_iter().filter(|(_, file)| has_checksums(file));
         let mut remaining =
             Vec::from_iter(files.map(|(path, file)| Remaining { path, file, next_block: 0 }));
-        remaining.sort_by_key(|remaining| remaining.file.modified);
+        remaining.sort_by_key(|it| (it.is_recent(point.time) && !it.is_large(), it.file.modified));
         Self { remaining, damaged: Vec::new(), time: point.time }
     }
 
@@ -103,6 +123,16 @@ impl Verification {
 }
 
 impl Remaining {
+    /// Whether the file was modified shortly before the round at this time.
+    pub(super) const fn is_recent(&self, round: Wall) -> bool {
+        self.file.modified.0 > (round.0 / 1_000_000).cast_signed() - RECENT_WRITE_SECS
+    }
+
+    /// Whether the write hint can watch the file.
+    pub(super) const fn is_large(&self) -> bool {
+        self.file.length >= CHANGING_BYTES_MIN
+    }
+
     /// `file` is an `O_PATH` descriptor of a regular file with this length.
     pub(super) fn verify(
         &mut self,
@@ -115,25 +145,42 @@ impl Remaining {
         if length != expected {
             return Ok(Verdict::Damaged(format!("has {length} bytes instead of {expected}")));
         }
-        match self.matches_content(file, buffer, deadline) {
-            Ok(true) => Ok(Verdict::Intact),
-            Ok(false) => Ok(Verdict::Damaged("does not match its checksums".to_owned())),
-            Err(error) if error.kind() == io::ErrorKind::TimedOut => Ok(Verdict::OutOfTime),
-            // The disk or the file system reports the damage itself.
-            Err(error) if matches!(error.raw_os_error(), Some(EIO | EBADMSG | EUCLEAN)) => {
-                Ok(Verdict::Damaged(format!("cannot be read ({error})")))
-            }
-            Err(error) => Err(error),
-        }
+        let compared = self.compare(file, buffer, deadline, &mut |_block| ControlFlow::Break(()));
+        Verdict::of(compared.map(|flow| flow.is_break()))
     }
 
-    /// Fails with `TimedOut` after the deadline.
-    fn matches_content(
+    /// Verifies the blocks that no service has written since `watch` began. `None` if the watch cannot
+    /// tell which blocks those are.
+    pub(super) fn verify_unwritten(
+        &mut self,
+        file: &File,
+        watch: &mut Watch,
+        buffer: &mut ChunkBuffer,
+    ) -> io::Result<Option<Verdict>> {
+        let mut differing = BlockSet::default();
+        let compared = self.compare(file, buffer, None, &mut |block| {
+            differing.insert(block);
+            ControlFlow::Continue(())
+        });
+        if let Err(error) = compared {
+            return Verdict::of(Err(error)).map(Some);
+        }
+        let content = Content { file: tree::read(file)?, size: file.metadata()?.len() };
+        // The watch needs only the numbers of the former blocks, and not their hashes.
+        let former = Vec::from_iter((0..blocks::count(self.file.length)).map(|it| (it, [0; 8])));
+        let is_damaged = watch.has_unwritten(&content, &former, differing)?;
+        is_damaged.map(|is_damaged| Verdict::of(Ok(is_damaged))).transpose()
+    }
+
+    /// Passes each block that lacks its checksum to `on_difference`. Fails with `TimedOut` after the
+    /// deadline.
+    fn compare(
         &mut self,
         file: &File,
         buffer: &mut ChunkBuffer,
         deadline: Option<Instant>,
-    ) -> io::Result<bool> {
+        on_difference: &mut dyn FnMut(u32) -> ControlFlow<()>,
+    ) -> io::Result<ControlFlow<()>> {
         blocks::check(deadline)?;
         let content = Content { file: tree::read(file)?, size: self.file.length };
         let count = blocks::count(content.size);
@@ -150,12 +197,12 @@ impl Remaining {
                     None => blocks::is_zeros(block),
                     Some(stored) => stored == UNKNOWN || stored == checksum(block),
                 };
-                if !is_intact {
-                    return Ok(false);
+                if !is_intact && on_difference(self.next_block).is_break() {
+                    return Ok(ControlFlow::Break(()));
                 }
                 self.next_block += 1;
             }
         }
-        Ok(true)
+        Ok(ControlFlow::Continue(()))
     }
 }

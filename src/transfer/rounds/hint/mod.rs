@@ -44,7 +44,7 @@ use crate::content::BLOCK_BYTES;
 const LARGE_BYTES_MIN: u64 = 8 << 20;
 
 /// A file of this size is watched once it has changed. Reading a smaller one is cheaper.
-const CHANGING_BYTES_MIN: u64 = 256 << 10;
+pub(super) const CHANGING_BYTES_MIN: u64 = 256 << 10;
 
 /// The default of [`Hints::slow_flush`].
 const SLOW_FLUSH: Duration = Duration::from_secs(1);

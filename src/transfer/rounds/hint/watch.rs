@@ -158,6 +158,26 @@ impl Watch {
         (self.pending, self.must_verify) = (Some(BlockSet::default()), false);
     }
 
+    /// Whether a block in `differing` has not been written since [`Self::finish`]. `None` if events
+    /// were lost, so that any block may have been written.
+    pub(crate) fn has_unwritten(
+        &mut self,
+        content: &Content,
+        known: &[Block],
+        mut differing: BlockSet,
+    ) -> io::Result<Option<bool>> {
+        // The data of a direct write can be visible before its event.
+        for delay in [Duration::ZERO, SETTLE_TIME] {
+            if differing.count() == 0 {
+                break;
+            }
+            std::thread::sleep(delay);
+            let Some(written) = self.changes(content, known, false)? else { return Ok(None) };
+            differing.remove_all(&written);
+        }
+        Ok(Some(differing.count() > 0))
+    }
+
     /// Whether a full comparison found a block to differ that was neither `hinted` before it nor
     /// written during it. The next pass still gets those writes.
     pub(crate) fn has_missed(
@@ -168,14 +188,7 @@ impl Watch {
         mut differing: BlockSet,
     ) -> io::Result<bool> {
         differing.remove_all(hinted);
-        if differing.count() == 0 {
-            return Ok(false);
-        }
-        // The data of a direct write can be visible before its event.
-        std::thread::sleep(SETTLE_TIME);
-        let Some(written) = self.changes(content, known, false)? else { return Ok(false) };
-        differing.remove_all(&written);
-        Ok(differing.count() > 0)
+        Ok(self.has_unwritten(content, known, differing)? == Some(true))
     }
 }
 

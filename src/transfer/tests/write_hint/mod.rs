@@ -16,8 +16,9 @@ use self::disk::Disk;
 use self::writer::{PAGE, SIZE, Writer};
 use super::comparison::{bytes_read_by_thread, overwrite};
 use super::rounds::Pair;
-use crate::rounds::Index;
+use crate::rounds::checksums::deferred;
 use crate::rounds::hint::{Hints, dirty_bytes, remove_unused_instances};
+use crate::rounds::{Index, Tree};
 
 const FILE: &str = "root/data/db";
 const EVENT_SWITCH: &str = "events/block/block_rq_complete/enable";
@@ -379,4 +380,40 @@ fn check_miss(compare: fn(&mut Pair)) {
     fs::remove_file(disk.path("marker")).unwrap();
     writer.write(0..1, 2);
     assert_round(&mut pairs[0], &writer, Method::Hint);
+}
+
+#[test]
+#[ignore = "needs root and loop devices: sudo tests/run.sh privileged"]
+fn a_deferred_verification_finds_damage_only_where_no_service_has_written() {
+    let disk = Disk::new("hint-deferred", false, "rw");
+    let mut writer = Writer::create(&disk.path(FILE), 1);
+    let mut pair = standby_with("hint-deferred-copy", &disk, Hints::default());
+    let (name, pending) = ("data".into(), pair.trees.base.join("pending"));
+    // The source stands for the published copy, and `work` for its service.
+    let live = Tree::default().with(&name, disk.path("root/data"));
+    let verify = |pair: &Pair, work: &mut dyn FnMut()| {
+        let hints = (Hints::new(disk.path("marker")), fs::File::open(disk.path("root")).unwrap());
+        let verification = pair.replica().verification().unwrap();
+        let watches = verification.defer(&name, &live, "boot", &pending, Some(hints)).unwrap();
+        work();
+        let mut damaged = Vec::new();
+        let totals = deferred::verify(&pending, &live, "boot", watches, &mut |sentence| {
+            damaged.push(sentence);
+            Ok(())
+        });
+        (totals.unwrap().skipped, damaged)
+    };
+    // The writer also truncates, punches holes, and stores through a mapping.
+    for _ in 0..8 {
+        assert_eq!(verify(&pair, &mut || (0..12).for_each(|_| writer.change())), (0, Vec::new()));
+        disk.run("sync -f root");
+        pair.round().unwrap();
+    }
+
+    fs::write(disk.path(FILE), vec![1; 1 << 20]).unwrap();
+    pair.round().unwrap();
+    overwrite(&disk.path(FILE), 500_000);
+    disk.run("sync -f root");
+    let expected = vec!["\"data/db\" does not match its checksums".to_owned()];
+    assert_eq!(verify(&pair, &mut || overwrite(&disk.path(FILE), 0)), (0, expected));
 }

@@ -13,6 +13,8 @@ use nix::libc;
 use super::KINDS;
 use super::fixture::{PI1, PI2, Site};
 use super::project_commands::assert_has;
+use super::read_only::node_on_card;
+use crate::node::Node;
 
 const BACKUP: &str = "compose backup ../backup";
 
@@ -25,7 +27,10 @@ fn damage(path: &Path) {
 
 /// The project's data is on pi2, and pi1 has its standby and a backup. `script` writes the files.
 fn site_with_standby(script: &str) -> Site {
-    let site = Site::new(2);
+    with_standby(Site::new(2), script)
+}
+
+fn with_standby(site: Site, script: &str) -> Site {
     site.compose_file(&["db: image: db, volumes: [data:/data]"]);
     site.run("compose up -d");
     site.run("volume move app_data pi2");
@@ -128,4 +133,30 @@ fn a_slow_copy_starts_first_and_its_damage_raises_an_alarm_that_outlasts_the_dae
     site.run(&site.remedy(&alarm, "volume clear-alarm", "app_data"));
     assert_eq!(site.node_problems(), "");
     assert_has(&site.fails("volume clear-alarm app_data"), &["has no alarm on this node"]);
+}
+
+#[test]
+fn a_busy_database_is_verified_after_its_start_wherever_it_has_not_written() {
+    let script = "for name in damaged intact; do head -c 1000000 /dev/urandom >$name; done; \
+        sleep 0.05; echo the original >second; sleep 0.05; echo the original >first";
+    let site = with_standby(Site::from_nodes(vec![node_on_card(), Node::start()]), script);
+    site.shut_down(PI2);
+    damage(&site.copies(PI1, "damaged")[0]);
+    let [first, second] = ["first", "second"].map(|name| hold_back(&site.copies(PI1, name)[0]));
+    site.begin_promotion("discard");
+    wait_until_opened(&site, &first);
+    // The services wait for the verification for 10 s.
+    std::thread::sleep(Duration::from_millis(10_100));
+    drop(first);
+    site.wait_on("db", PI1);
+    wait_until_opened(&site, &second);
+    for name in ["damaged", "intact"] {
+        let write = format!("echo row | dd of=/data/{name} bs=1 seek=500000 conv=notrunc");
+        site.run(&format!("compose exec -T db sh -c '{write}'"));
+    }
+    drop(second);
+
+    assert_has(&site.fails(BACKUP), &["which now comes from a damaged standby copy"]);
+    let alarm = site.node_problems();
+    assert_has(&alarm, &["standby copy: \"app_data/damaged\" does not match its checksums. "]);
 }

@@ -9,13 +9,14 @@
 //! that it does not replace a backup, and raises an alarm. The alarm lasts until the user clears it,
 //! or until this node no longer has that copy of the data.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 use skep_archive::origin;
-use skep_base::collections::BTreeSet;
+use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;
@@ -24,11 +25,14 @@ use skep_os::clock;
 use skep_os::disk::state_file;
 use skep_transfer::PassError;
 use skep_transfer::rounds::Tree;
-use skep_transfer::rounds::checksums::{Verification, deferred};
+use skep_transfer::rounds::checksums::Verification;
+use skep_transfer::rounds::checksums::deferred::{self, Watches};
+use skep_transfer::rounds::hint::Hints;
 
 use crate::data::bind::locate;
 use crate::data::error::{DataError, IoContext};
 use crate::data::files::{failed, remove_tree, sync_dir};
+use crate::data::standby::HINT_MARKER;
 use crate::data::volume::Volumes;
 use crate::fs::create_dir;
 
@@ -49,6 +53,8 @@ pub struct BackgroundVerifier {
     /// Held while a result changes.
     storing: Mutex<()>,
     has_thread: AtomicBool,
+    /// Of the pending files. A new daemon has none, because it has missed the earlier writes.
+    watches: Mutex<BTreeMap<DataName, Watches>>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,16 +71,22 @@ struct StoredResult {
 impl BackgroundVerifier {
     /// Continues the verifications that an earlier daemon has not finished.
     pub(super) fn start(volumes: Arc<Volumes>) -> Arc<Self> {
-        let (reading, storing, has_thread) = Default::default();
-        let verifier = Arc::new(Self { volumes, reading, storing, has_thread });
+        let (reading, storing, has_thread, watches) = Default::default();
+        let verifier = Arc::new(Self { volumes, reading, storing, has_thread, watches });
         verifier.resume();
         verifier
     }
 
-    /// Takes over the remaining files of these published members.
-    pub(super) fn add(self: &Arc<Self>, names: &[DataName], verification: &Verification) {
+    /// Takes over the remaining files of these published members. Unless `is_compared`, it also verifies
+    /// the large files to which the services write.
+    pub(super) fn add(
+        self: &Arc<Self>,
+        names: &[DataName],
+        verification: &Verification,
+        is_compared: bool,
+    ) {
         for name in names.iter().filter(|name| verification.has_remaining_files_in(name)) {
-            match self.store_pending(name, verification) {
+            match self.store_pending(name, verification, is_compared) {
                 Ok(()) => log::info!("verifying the rest of {name:?} while its services run"),
                 Err(error) => log::warn!("a part of {name:?} is not verified: {error}"),
             }
@@ -115,7 +127,12 @@ impl BackgroundVerifier {
         self.remove_if_finished(name)
     }
 
-    fn store_pending(&self, name: &DataName, verification: &Verification) -> Result<(), PassError> {
+    fn store_pending(
+        &self,
+        name: &DataName,
+        verification: &Verification,
+        is_compared: bool,
+    ) -> Result<(), PassError> {
         let Some(root) = self.find_root(name)? else { return Ok(()) };
         let (directory, _storing) = (self.directory(name), self.storing.lock());
         create_dir(&directory, 0o700)?;
@@ -123,8 +140,17 @@ impl BackgroundVerifier {
         let (name, copy_id) = (name.clone(), self.copy_id(name));
         let result = StoredResult { name, copy_id, ..StoredResult::default() };
         self.write_result(&result)?;
-        let live = Tree::default().with(&result.name, root);
-        verification.defer(&result.name, &live, &boot_id(), &directory.join(PENDING_FILE))
+        let parent = root.parent().unwrap_or(&root);
+        let parent = File::open(parent).context("open", parent)?;
+        let hints =
+            (!is_compared).then(|| (Hints::new(self.volumes.root.join(HINT_MARKER)), parent));
+        let (live, pending) =
+            (Tree::default().with(&result.name, root), directory.join(PENDING_FILE));
+        // The thread takes the watches as soon as it finds the pending file.
+        let mut watches = self.watches.lock();
+        let started = verification.defer(&result.name, &live, &boot_id(), &pending, hints)?;
+        watches.insert(result.name, started);
+        Ok(())
     }
 
     /// Starts the thread if there is work for it.
@@ -155,12 +181,13 @@ impl BackgroundVerifier {
     fn verify(&self, name: &DataName) -> Result<(), PassError> {
         let (_reading, pending) = (self.reading.lock(), self.directory(name).join(PENDING_FILE));
         let copy_id = self.read_result(name).and_then(|result| result.copy_id);
+        let watches = self.watches.lock().remove(name).unwrap_or_default();
         if pending.exists()
             && let Some(root) = self.find_root(name)?
         {
             let live = Tree::default().with(name, root.clone());
             let report = &mut |sentence| Ok(self.record_damage(name, &root, sentence)?);
-            let totals = deferred::verify(&pending, &live, &boot_id(), report)?;
+            let totals = deferred::verify(&pending, &live, &boot_id(), watches, report)?;
             log::info!(
                 "finished verifying {name:?}: read {} files, and skipped {} that services may have \
                  changed",
@@ -192,7 +219,7 @@ impl BackgroundVerifier {
         // The mark comes first: after a crash, a file that the result has is not recorded again.
         if result.damaged.is_empty() {
             origin::mark_damaged(root).context("set the origin of", root)?;
-            std::fs::File::open(root).and_then(|it| it.sync_all()).context("sync", root)?;
+            File::open(root).and_then(|it| it.sync_all()).context("sync", root)?;
         }
         let bytes: usize = result.damaged.iter().chain([&sentence]).map(String::len).sum();
         if result.damaged.is_empty() || bytes <= NAMED_BYTES_MAX {

@@ -47,7 +47,7 @@ enum Progress {
     /// The last round of a switchover has ended at this time.
     Switchover(Instant),
     /// The check has found no damage.
-    Checked(Verification),
+    Checked { rest: Verification, is_switchover: bool },
     /// The user has accepted the damage, in the phase with this step.
     Accepted(Verification, u64),
 }
@@ -83,15 +83,13 @@ impl Standbys {
         request: &NodeRequest,
         replica: &Replica,
     ) -> Result<(), PassError> {
-        let wait = match self.verifications.progress.lock().get(&request.name) {
+        let is_switchover = match self.verifications.progress.lock().get(&request.name) {
             Some(Progress::Accepted(_, step)) if *step == request.step => return Ok(()),
-            Some(Progress::Switchover(at)) if at.elapsed() < SWITCHOVER_AGE_MAX => {
-                SWITCHOVER_WAIT_MAX
-            }
-            _ => WAIT_MAX,
+            Some(Progress::Switchover(at)) => at.elapsed() < SWITCHOVER_AGE_MAX,
+            _ => false,
         };
         self.verifications.forget(&request.name);
-        let deadline = Instant::now() + wait;
+        let deadline = Instant::now() + if is_switchover { SWITCHOVER_WAIT_MAX } else { WAIT_MAX };
         let Some(mut verification) = replica.verification() else {
             log::warn!(
                 "the standby copy of {:?} has no checksums yet, so its content is not verified",
@@ -104,7 +102,7 @@ impl Standbys {
         replica
             .require_undamaged(&verification)
             .inspect_err(|_| self.require_comparison(&request.name))?;
-        let checked = Progress::Checked(verification);
+        let checked = Progress::Checked { rest: verification, is_switchover };
         self.verifications.progress.lock().insert(request.name.clone(), checked);
         Ok(())
     }
@@ -134,13 +132,14 @@ impl Standbys {
     /// members are published, and before the services start.
     pub(super) fn verify_rest_in_background(&self, request: &NodeRequest, replica: &Replica) {
         let progress = self.verifications.progress.lock().remove(&request.name);
+        let is_compared = matches!(progress, Some(Progress::Checked { is_switchover: true, .. }));
         let verification = match progress {
-            Some(Progress::Checked(rest) | Progress::Accepted(rest, _)) => Some(rest),
+            Some(Progress::Checked { rest, .. } | Progress::Accepted(rest, _)) => Some(rest),
             // The daemon has restarted since the check.
             Some(Progress::Switchover(_)) | None => replica.verification(),
         };
         if let Some(verification) = verification {
-            self.verifications.background.add(&request.data, &verification);
+            self.verifications.background.add(&request.data, &verification, is_compared);
         }
         log_err!(warn, replica.remove_checksums(), "cannot clean up after a promotion");
     }
