@@ -89,6 +89,8 @@ pub enum Mismatch {
     Unconfirmed,
     /// The disk that held the data is not mounted, or an empty one has replaced it.
     OtherDisk,
+    /// The user has continued without the disk that held the data, and that disk has returned.
+    FormerDisk,
     /// The node has stopped uncleanly after a file system error, and has not reached a leader since.
     /// It may have been unable to record that the data has moved.
     AfterDiskError,
@@ -171,6 +173,10 @@ impl Mismatch {
     pub fn explain(self, name: &DataName, node: &str) -> Problem {
         let data = name.describe();
         let command = |verb: &str| format!("skep volume {verb} {}", name.argument());
+        let offer_accept_disk = |problem: Problem, lead: &str| match node {
+            THIS_NODE => problem.mention(lead, command("accept-disk")).advise(" on that node"),
+            _ => problem.mention(lead, command(&format!("accept-disk --node {}", argument(node)))),
+        };
         let problem = match self {
             Self::Missing if name.is_bind() => {
                 Problem::new(format!("{data} is no longer on {node}"))
@@ -193,18 +199,18 @@ impl Mismatch {
             .separated_by(". ")
             .mention("Switch them on. If they are lost, run", "skep takeover")
             .advise(" on the remaining manager"),
-            Self::OtherDisk => {
-                let problem =
-                    Problem::new(format!("{data} is no longer on the disk that held it on {node}"))
-                        .advise("mount that disk, and list it in /etc/fstab");
-                let lead = ". To use what is there now, even if it is empty, run";
-                if node == THIS_NODE {
-                    problem.mention(lead, command("accept-disk")).advise(" on that node")
-                } else {
-                    problem
-                        .mention(lead, command(&format!("accept-disk --node {}", argument(node))))
-                }
-            }
+            Self::OtherDisk => offer_accept_disk(
+                Problem::new(format!("{data} is no longer on the disk that held it on {node}"))
+                    .advise("mount that disk, and list it in /etc/fstab"),
+                ". To use what is there now, even if it is empty, run",
+            ),
+            Self::FormerDisk => offer_accept_disk(
+                Problem::new(format!(
+                    "{data} is hidden by its former disk on {node}, which has returned"
+                ))
+                .advise("unmount that disk to continue with the files that have replaced it"),
+                ". To use the files on that disk instead, or after you have copied the others to it, run",
+            ),
             Self::AfterDiskError => Problem::new(format!(
                 "{data} may have been rescued to another node, because {node} has stopped \
                  uncleanly after a file system error"

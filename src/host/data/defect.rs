@@ -146,6 +146,9 @@ impl Volumes {
 
     /// Fails if this node could not run the services of this data, or would lose it in a reboot.
     pub(super) fn check_can_receive(&self, name: &DataName) -> Result<(), DataError> {
+        if let Some(path) = name.bind_path() {
+            self.check_no_inner_mount(path)?;
+        }
         let data_root = &self.mounter.data_root;
         let data =
             |state: &str| Problem::new(format!("{} would be {state}", name.describe())).about(name);

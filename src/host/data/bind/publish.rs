@@ -8,6 +8,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use skep_archive::mounts::resolve;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
@@ -42,9 +43,7 @@ impl Volumes {
     ) -> Result<(), DataError> {
         self.obstacle(path)?.filter(|it| *it <= weakest).map_or(Ok(()), |obstacle| {
             let remedy = match obstacle {
-                Obstacle::InnerMount => {
-                    "unmount the disks below it, and move their files back to them afterwards"
-                }
+                Obstacle::InnerMount => "unmount the disks below it first",
                 _ => "bind a directory inside it",
             };
             Err(DataError::Volume(
@@ -52,6 +51,15 @@ impl Volumes {
                     .about(path.display()),
             ))
         })
+    }
+
+    /// Fails if a disk below this bind source keeps new files from replacing it.
+    pub(in crate::data) fn check_no_inner_mount(&self, path: &Path) -> Result<(), DataError> {
+        let path = resolve(path);
+        match self.obstacle(&path)? {
+            Some(obstacle @ Obstacle::InnerMount) => self.check_replaceable(&path, obstacle),
+            _ => Ok(()),
+        }
     }
 
     /// Renames `staged`, which is synced and on the same mount, to the bind source. Safe to repeat
@@ -82,7 +90,7 @@ impl Volumes {
                 }
                 return Err(err);
             }
-            log_err_chain!(warn, self.forget_disk(name));
+            log_err_chain!(warn, self.record_replacement(name));
             Ok(aside.map_or(Previous::Nothing, Previous::SetAside))
         })
     }

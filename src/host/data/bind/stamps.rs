@@ -10,7 +10,7 @@ use skep_base::encoding::wire::Kind;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
-use skep_model::service::Mount;
+use skep_model::service::{Mount, MountKind, Propagation};
 use skep_model::volume::{NODE_VOLUMES_MAX, NodeVolume};
 use skep_model::volume_copy::{Mismatch, Stamp};
 use skep_model::volume_options::MountOptions;
@@ -46,8 +46,10 @@ impl Volumes {
             if is_claimed || !mount.read_only {
                 self.transfers.admit_task(task, &self.transfers.binds_around(&name))?;
             }
-            if is_bind_source(mount) {
-                self.check_recorded_disk(&name)?;
+            if follows_host_mounts(mount) {
+                self.check_outer_disk(&name)?;
+            } else if is_bind_source(mount) {
+                self.check_disks_for_task(&name)?;
             }
             self.check_bind(&name, is_claimed)?;
         }
@@ -64,7 +66,7 @@ impl Volumes {
         if locate(name)?.1.is_none() {
             return Err(DataError::WrongData { name: name.clone(), mismatch: Mismatch::Missing });
         }
-        if needs_stamp { self.check_claims(std::slice::from_ref(name)) } else { Ok(()) }
+        if needs_stamp { self.check_stamps(std::slice::from_ref(name)) } else { Ok(()) }
     }
 
     /// Gives a stamp to those of these paths that exist, and stores the generations that their
@@ -160,6 +162,17 @@ impl Volumes {
 /// The device of a volume is a host path only with `o=bind`.
 fn is_bind_source(mount: &Mount) -> bool {
     MountOptions::parse(&mount.driver_options).is_ok_and(|it| it.is_none_or(|it| it.is_bind()))
+}
+
+/// Whether the user expects mounts below the source to come and go. The task may even create them, as
+/// rclone does, so it must not wait for them.
+const fn follows_host_mounts(mount: &Mount) -> bool {
+    match mount.kind {
+        MountKind::Bind { propagation, .. } | MountKind::BindReadOnly { propagation, .. } => {
+            !matches!(propagation, Propagation::Private | Propagation::Rprivate)
+        }
+        MountKind::Volume { .. } | MountKind::Tmpfs { .. } => false,
+    }
 }
 
 #[cfg(test)]

@@ -183,12 +183,19 @@ impl Volumes {
 
     /// Fails unless each of these names is unclaimed, or has the stamp of the claimed copy.
     pub(crate) fn check_claims(&self, names: &[DataName]) -> Result<(), DataError> {
-        let are_unknown = self.are_claims_unknown();
         for name in names {
             self.check_confirmed(name)?;
             if !is_anonymous(name.as_str()) {
                 self.check_recorded_disk(name)?;
             }
+        }
+        self.check_stamps(names)
+    }
+
+    /// The part of [`Self::check_claims`] that follows the checks of the confirmations and the disks.
+    pub(in crate::data) fn check_stamps(&self, names: &[DataName]) -> Result<(), DataError> {
+        let are_unknown = self.are_claims_unknown();
+        for name in names {
             if are_unknown
                 && !is_anonymous(name.as_str())
                 && !name.is_bind()

@@ -14,22 +14,22 @@
 //! | on the recorded disk                         | passes           | passes           |
 //! | below a recorded mount point that is unused  | waits            | waits            |
 //! | on another disk                              | becomes recorded | waits            |
+//! | on the disk that the user has given up       | waits            | waits            |
 //!
 //! Files below an unused mount point were hidden while the disk was mounted, so they are older than
-//! those on the disk. `skep volume accept-disk` ends a wait.
+//! those on the disk. `skep volume accept-disk` ends a wait. With that command, or by restoring the
+//! data without its disk, the user gives up the disk. If it returns, its files hide the newer ones.
 //!
 //! A bind also shows the disks that are mounted below its source. Its record lists those that were
-//! mounted when it was first used, and later ones that fstab lists or that already have a record.
-//! A stick that the user mounts there for a while therefore does not become part of the data. Each
-//! listed disk has a record of its own.
+//! mounted when a task started. A stick that the user mounts there while the tasks run therefore does
+//! not become part of the data. Each listed disk has a record of its own.
 
-use std::cell::LazyCell;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skep_archive::mounts::{listed_in_fstab, resolve};
+use skep_archive::mounts::resolve;
 use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_model::data_name::DataName;
@@ -62,6 +62,16 @@ struct Record {
     is_directory: bool,
     /// The mount points below the path on which its services depend.
     inner_disks: BTreeSet<DataName>,
+    /// The disk that the user has given up for `disk`.
+    former_disk: Option<Disk>,
+}
+
+/// Why the disks of some data are checked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Occasion {
+    /// The task will see the disks that are mounted below the path now.
+    TaskStart,
+    Other,
 }
 
 /// A mounted file system.
@@ -92,18 +102,49 @@ impl Disk {
         Path::new(std::ffi::OsStr::from_bytes(&self.mount_point))
     }
 
+    /// `None` if either ID is unknown.
+    fn has_same_id(&self, other: &Self) -> Option<bool> {
+        self.id.as_ref().zip(other.id.as_ref()).map(|(own, other)| own == other)
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.mount_point == other.mount_point && self.has_same_id(other) != Some(false)
+    }
+
     /// Whether a task must wait, because `found` has taken the place of the data on this disk.
     fn is_replaced_by(&self, found: &Found) -> bool {
-        let is_same_mount_point = self.mount_point == found.disk.mount_point;
-        let is_same_id = self.id.as_ref().zip(found.disk.id.as_ref()).map(|(old, new)| old == new);
-        if is_same_mount_point && is_same_id != Some(false) {
+        if self.is_same(&found.disk) {
             return false;
         }
-        let is_unmounted = !is_same_mount_point
-            && is_same_id != Some(true)
+        let is_unmounted = self.mount_point != found.disk.mount_point
+            && self.has_same_id(&found.disk) != Some(true)
             && found.path.starts_with(self.mount_point())
             && self.mount_point().starts_with(found.disk.mount_point());
         is_unmounted || !found.has_files
+    }
+}
+
+impl Record {
+    /// Why a task must not use `found`.
+    fn mismatch(&self, found: &Found) -> Option<Mismatch> {
+        if self.disk.is_replaced_by(found) {
+            return Some(Mismatch::OtherDisk);
+        }
+        let has_returned = self.former_disk.as_ref().is_some_and(|it| it.is_same(&found.disk));
+        (has_returned && !self.disk.is_same(&found.disk)).then_some(Mismatch::FormerDisk)
+    }
+
+    /// The record after the user has chosen the data on `disk`.
+    fn with_chosen_disk(self, disk: Disk) -> Self {
+        let former_disk = if self.disk.is_same(&disk) {
+            self.former_disk
+        } else if self.former_disk.is_some_and(|former| former.is_same(&disk)) {
+            // Otherwise two disks that take turns would stop the tasks at every change.
+            None
+        } else {
+            Some(self.disk)
+        };
+        Self { disk, former_disk, ..self }
     }
 }
 
@@ -135,18 +176,35 @@ impl Volumes {
     /// Fails if a disk of a volume or bind source is missing, or an empty one has replaced it.
     /// Otherwise records the disks. Writes nothing if the records are current.
     pub(crate) fn check_recorded_disk(&self, name: &DataName) -> Result<(), DataError> {
-        let record = self.check_own_disk(name)?;
+        self.check_disks(name, Occasion::Other)
+    }
+
+    /// As [`Self::check_recorded_disk`], and adds the disks that are now mounted below the path.
+    pub(in crate::data) fn check_disks_for_task(&self, name: &DataName) -> Result<(), DataError> {
+        self.check_disks(name, Occasion::TaskStart)
+    }
+
+    /// Checks only the disk that has the path itself.
+    pub(in crate::data) fn check_outer_disk(&self, name: &DataName) -> Result<(), DataError> {
+        self.check_own_disk(name, Occasion::Other).map(drop)
+    }
+
+    fn check_disks(&self, name: &DataName, occasion: Occasion) -> Result<(), DataError> {
+        let record = self.check_own_disk(name, occasion)?;
         for mount_point in record.iter().flat_map(|record| &record.inner_disks) {
-            self.check_own_disk(mount_point)?;
+            self.check_own_disk(mount_point, occasion)?;
         }
         Ok(())
     }
 
     /// Checks and records the disk that has the path itself. Returns its record, if it has one.
-    fn check_own_disk(&self, name: &DataName) -> Result<Option<Record>, DataError> {
+    fn check_own_disk(
+        &self,
+        name: &DataName,
+        occasion: Occasion,
+    ) -> Result<Option<Record>, DataError> {
         let Some(name) = self.record_name(name) else { return Ok(None) };
-        let mut records = self.read_disks()?;
-        let recorded = records.remove(&name);
+        let recorded = self.read_disks()?.remove(&name);
         if recorded.is_none() && !name.is_bind() && self.is_beside_data_root(&name) {
             return Ok(None);
         }
@@ -156,10 +214,17 @@ impl Volumes {
             Err(DataError::File(_)) => return Ok(recorded),
             Err(error) => return Err(error),
         };
-        if recorded.as_ref().is_some_and(|it| it.disk.is_replaced_by(&found)) {
-            return Err(DataError::WrongData { name, mismatch: Mismatch::OtherDisk });
+        if let Some(mismatch) = recorded.as_ref().and_then(|it| it.mismatch(&found)) {
+            return Err(DataError::WrongData { name, mismatch });
         }
-        let inner_disks = self.needed_inner_disks(recorded.as_ref(), &found, &records);
+        let mut inner_disks =
+            recorded.as_ref().map(|it| it.inner_disks.clone()).unwrap_or_default();
+        if recorded.is_none() || occasion == Occasion::TaskStart {
+            // skep itself mounts and unmounts the volumes with driver options.
+            let disks =
+                found.inner_disks.iter().filter(|it| !it.starts_with(&self.mounter.data_root));
+            inner_disks.extend(disks.map(|it| DataName::from_path(it)));
+        }
         let Found { mut disk, is_directory, is_persistent: true, .. } = found else {
             return Ok(recorded);
         };
@@ -167,7 +232,8 @@ impl Volumes {
         if let Some(old) = recorded.as_ref().filter(|it| it.disk.mount_point == disk.mount_point) {
             disk.id = disk.id.or_else(|| old.disk.id.clone());
         }
-        let record = Record { disk, is_directory, inner_disks };
+        let former_disk = recorded.as_ref().and_then(|it| it.former_disk.clone());
+        let record = Record { disk, is_directory, inner_disks, former_disk };
         if recorded.as_ref() != Some(&record) {
             // A full or read-only data root must not keep a task from starting.
             log_err_chain!(
@@ -179,31 +245,11 @@ impl Volumes {
         Ok(Some(record))
     }
 
-    /// The new value of [`Record::inner_disks`].
-    fn needed_inner_disks(
-        &self,
-        recorded: Option<&Record>,
-        found: &Found,
-        others: &Records,
-    ) -> BTreeSet<DataName> {
-        let listed = LazyCell::new(|| listed_in_fstab().unwrap_or_default());
-        let is_needed = |mount_point: &&PathBuf| {
-            // skep itself mounts and unmounts the volumes with driver options.
-            !mount_point.starts_with(&self.mounter.data_root)
-                && (recorded.is_none()
-                    || others.values().any(|it| it.disk.mount_point() == *mount_point)
-                    || listed.iter().any(|it| resolve(it) == **mount_point))
-        };
-        let mounted = found.inner_disks.iter().filter(is_needed).map(|it| DataName::from_path(it));
-        let earlier = recorded.into_iter().flat_map(|record| record.inner_disks.iter().cloned());
-        earlier.chain(mounted).collect()
-    }
-
     /// Whether a task would wait for the recorded disk of this data. Records nothing.
     pub(in crate::data) fn is_on_other_disk(&self, name: &DataName) -> bool {
         let record = self.read_disks().ok().and_then(|mut records| records.remove(name));
         record.is_some_and(|record| {
-            self.find_disk(name).is_ok_and(|found| record.disk.is_replaced_by(&found))
+            self.find_disk(name).is_ok_and(|found| record.mismatch(&found).is_some())
         })
     }
 
@@ -221,11 +267,11 @@ impl Volumes {
     /// If no task would wait for the disk of `name`, or if a file operation fails.
     pub fn accept_disk(&self, name: &DataName) -> Result<Vec<DataName>, DataError> {
         let records = self.read_disks()?;
-        let former_disk = self.record_name(name).and_then(|it| Some(&records.get(&it)?.disk));
+        let recorded_disk = self.record_name(name).and_then(|it| Some(&records.get(&it)?.disk));
         let mut accepted = Vec::new();
-        for (other, record) in records.iter().filter(|(_, it)| Some(&it.disk) == former_disk) {
+        for (other, record) in records.iter().filter(|(_, it)| Some(&it.disk) == recorded_disk) {
             let found = self.find_disk(other)?;
-            if !record.disk.is_replaced_by(&found) {
+            if record.mismatch(&found).is_none() {
                 continue;
             }
             if other.is_bind() && record.is_directory {
@@ -233,8 +279,7 @@ impl Volumes {
                 let created = builder.recursive(true).mode(0o755).create(&found.path);
                 created.context("create the bind source", &found.path)?;
             }
-            self.forget_disk(other)?;
-            self.check_recorded_disk(other)?;
+            self.choose_disk(other, record.clone())?;
             accepted.push(other.clone());
         }
         if accepted.is_empty() {
@@ -249,7 +294,29 @@ impl Volumes {
         Ok(accepted)
     }
 
-    /// Drops the record of data that skep itself has removed or replaced.
+    /// Records that skep has put new files at the path, and thereby in the place of any disk below it.
+    pub(in crate::data) fn record_replacement(&self, name: &DataName) -> Result<(), DataError> {
+        let mut records = self.read_disks()?;
+        let Some(record) = records.remove(name) else { return Ok(()) };
+        for (mount_point, inner) in
+            records.into_iter().filter(|(it, _)| record.inner_disks.contains(it))
+        {
+            self.choose_disk(&mount_point, inner)?;
+        }
+        self.choose_disk(name, record)
+    }
+
+    /// Replaces `record` with one for the disk that has the path now.
+    fn choose_disk(&self, name: &DataName, record: Record) -> Result<(), DataError> {
+        match self.find_disk(name)? {
+            Found { disk, is_directory, is_persistent: true, .. } => {
+                self.store_disk(name, Record { is_directory, ..record.with_chosen_disk(disk) })
+            }
+            _ => self.forget_disk(name),
+        }
+    }
+
+    /// Drops the record of data that skep itself has removed.
     pub(in crate::data) fn forget_disk(&self, name: &DataName) -> Result<(), DataError> {
         self.edit_disks(|records| drop(records.remove(name)))
     }
@@ -358,7 +425,8 @@ mod tests {
     #[test]
     fn the_file_format_is_stable() {
         let inner_disks = BTreeSet::from(["/ssd/db/archive".into()]);
-        let record = Record { disk: disk("/ssd", "1234-ABCD"), is_directory: true, inner_disks };
+        let (disk, former_disk) = (disk("/ssd", "1234-ABCD"), Some(disk("/ssd", "")));
+        let record = Record { disk, is_directory: true, inner_disks, former_disk };
         let records = Records::from([("/ssd/db".into(), record)]);
         let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

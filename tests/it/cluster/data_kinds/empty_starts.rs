@@ -106,7 +106,6 @@ fn a_service_waits_for_a_disk_below_its_bind_but_not_for_a_later_stick() {
     site.run(&format!("{create} --mount type=bind,src=~/,dst=/data plain"));
     site.run("exec media sh -c 'echo film >/data/ssd/film; sync'");
     site.mount_by_hand_at("stick", "~/usb");
-    site.run("service update -q --force media");
 
     site.reboot(PI2);
     site.wait_for_task_error("media", OTHER_DISK);
@@ -120,15 +119,66 @@ fn a_service_waits_for_a_disk_below_its_bind_but_not_for_a_later_stick() {
 }
 
 #[test]
-fn a_bind_waits_for_a_later_disk_below_it_that_holds_other_data() {
+fn a_bind_waits_for_a_later_disk_below_it_once_a_task_has_seen_it() {
     let mut site = Site::new(2);
     let create = "service create -q --constraint node.hostname==pi2";
     site.run(&format!("{create} --name media --mount type=bind,src=~/,dst=/data,ro plain"));
     site.mount_by_hand("first");
-    site.run(&format!("{create} --name films --mount type=bind,src=~/ssd,dst=/data,ro plain"));
     site.run("service update -q --force media");
+    let mount = "type=bind,src=~/,dst=/data,bind-propagation=rslave";
+    site.run(&format!("{create} --name follower --mount {mount} plain"));
     site.reboot(PI2);
     site.wait_for_task_error("media", OTHER_DISK);
+    site.wait_for_output("exec follower echo runs", "runs\n");
+}
+
+#[test]
+fn a_standby_offers_no_promotion_for_a_disk_that_it_has_not_copied() {
+    let mut site = Site::new(2);
+    fs::create_dir_all(site.path(PI2, "~/files")).unwrap();
+    site.run(
+        "service create -q --constraint node.hostname==pi2 --name media \
+         --mount type=bind,src=~/files,dst=/data plain",
+    );
+    site.run("service update -q --constraint-rm node.hostname==pi2 media");
+    site.run("volume standby add --interval 1s --max-pause 20s ~/files");
+    site.mount_by_hand_at("first", "~/files/ssd");
+    site.run("service update -q --force media");
+    site.reboot(PI2);
+    site.wait_for_failed_round();
+    let standby = site.node().api("/skep/standbys").to_string();
+    assert!(standby.contains("accept-disk") && !standby.contains("volume promote"), "{standby}");
+}
+
+#[test]
+fn a_returning_disk_does_not_hide_restored_files() {
+    // The disk has the whole bind, or only a directory inside it.
+    for (mount_point, hidden) in
+        [("~/ssd", "~/ssd/media"), ("~/ssd/media/films", "~/ssd/media/films")]
+    {
+        let mut site = Site::new(2);
+        site.mount_by_hand_at("first", mount_point);
+        fs::create_dir_all(site.path(PI2, "~/ssd/media")).unwrap();
+        site.run(
+            "service create -q --constraint node.hostname==pi2 --name media \
+             --mount type=bind,src=~/ssd/media,dst=/data,bind-create-src plain",
+        );
+        site.run("exec media sh -c 'mkdir -p /data/films; echo saved >/data/films/list'");
+        site.run("volume export -o ../media.tar ~/ssd/media");
+        site.run("exec media sh -c 'echo wrong >/data/films/list; sync'");
+        site.run("service scale media=0");
+
+        site.reboot(PI2);
+        site.run("volume import --replace --node pi2 -i ../media.tar ~/ssd/media");
+        site.run("service scale media=1");
+        assert_eq!(site.run("exec media cat /data/films/list").out, "saved\n");
+
+        site.mount_by_hand_at("first", mount_point);
+        site.run("service update -d --force media");
+        let errors = site.wait_for_task_error("media", "is hidden by its former disk on pi2");
+        site.run(&site.remedy(&errors, "volume accept-disk", hidden));
+        site.wait_for_file("media", "/data/films/list", "wrong\n");
+    }
 }
 
 #[test]
