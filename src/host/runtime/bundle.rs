@@ -83,7 +83,6 @@ pub(super) struct DeviceNode {
 /// The host's features and limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HostFeatures<'a> {
-    pub(super) cgroup_v2: bool,
     pub(super) can_limit_memory: bool,
     pub(super) can_limit_swap: bool,
     pub(super) arch: &'a str,
@@ -242,7 +241,7 @@ fn namespaces(parts: &BundleInputs<'_>) -> Value {
         ("ipc", !options.host_ipc, inputs.ipc.as_ref().map(|it| &it.0)),
         ("uts", true, None),
         ("mount", true, None),
-        ("cgroup", parts.host.cgroup_v2, None),
+        ("cgroup", true, None),
     ] {
         all.extend(is_separate.then(|| match path {
             Some(path) => json!({"type": kind, "path": path}),
@@ -399,7 +398,6 @@ mod tests {
         BundleInputs {
             inputs,
             host: HostFeatures {
-                cgroup_v2: true,
                 can_limit_memory: true,
                 can_limit_swap: true,
                 arch: "x86_64",

@@ -7,6 +7,7 @@ use nix::fcntl::OFlag;
 use nix::libc;
 use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
+use skep_archive::mounts::resolve;
 use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
@@ -97,7 +98,6 @@ pub(super) fn user_mounts(
     task: TaskId,
     volumes: &Volumes,
     api: &ApiMounts<'_>,
-    supports_rro: bool,
 ) -> Result<(Vec<BindMount>, Vec<VolumeCopyUp>), RuntimeError> {
     let (mut mounts, mut copy_ups) = (Vec::new(), Vec::new());
     let mut targets = BTreeSet::new();
@@ -119,7 +119,7 @@ pub(super) fn user_mounts(
             mounts.push(BindMount::bind(&socket, &target, mount.read_only));
             continue;
         }
-        mounts.push(user_mount(mount, target, task, volumes, &mut copy_ups, supports_rro)?);
+        mounts.push(user_mount(mount, target, task, volumes, &mut copy_ups)?);
     }
     for target in &inputs.image.volumes {
         let target = normalize_target(target);
@@ -151,18 +151,17 @@ fn user_mount(
     task: TaskId,
     volumes: &Volumes,
     copy_ups: &mut Vec<VolumeCopyUp>,
-    supports_rro: bool,
 ) -> Result<BindMount, RuntimeError> {
     if let MountKind::Bind { source, .. } | MountKind::BindReadOnly { source, .. } = &mount.kind {
         prepare_source(source, mount.create_source)?;
     }
     match &mount.kind {
         MountKind::Bind { source, propagation, non_recursive } => {
-            let access = access(mount.read_only, *non_recursive, supports_rro);
+            let access = access(mount.read_only, *non_recursive);
             Ok(bind_mount(source, target, access, *propagation, *non_recursive))
         }
         MountKind::BindReadOnly { source, propagation, recursive } => {
-            let access = recursive_access(*recursive, supports_rro)?;
+            let access = access(true, !recursive);
             Ok(bind_mount(source, target, access, *propagation, false))
         }
         MountKind::Volume { name, labels, no_copy, subpath } => {
@@ -174,7 +173,7 @@ fn user_mount(
             };
             let source = volumes.ensure(&name, labels, &mount.driver_options)?;
             // A volume with the option `rbind` has submounts.
-            let access = access(mount.read_only, false, supports_rro);
+            let access = access(mount.read_only, false);
             if subpath.is_empty() {
                 if !no_copy {
                     copy_ups.push(VolumeCopyUp { volume: name, target: target.clone() });
@@ -221,27 +220,36 @@ pub(super) fn set_tmpfs_modes(mounts: &[Mount], root: &RootDir) -> Result<(), Ru
     Ok(())
 }
 
-/// The access option of a bind mount. Read-only is recursive if the kernel supports it, as in
-/// Docker 25 and later. Otherwise submounts stay writable, as in Docker on such a kernel.
-const fn access(read_only: bool, non_recursive: bool, supports_rro: bool) -> &'static str {
-    match (read_only, non_recursive) {
+/// The access option of a bind mount. Read-only includes the submounts, as in Docker 25 and later.
+const fn access(read_only: bool, excludes_submounts: bool) -> &'static str {
+    match (read_only, excludes_submounts) {
         (false, _) => "rw",
-        (true, false) if supports_rro => "rro",
-        (true, _) => "ro",
+        (true, false) => "rro",
+        (true, true) => "ro",
     }
 }
 
-/// The same for `bind-recursive=readonly` and `bind-recursive=writable`.
-fn recursive_access(recursive: bool, supports_rro: bool) -> Result<&'static str, RuntimeError> {
-    match (recursive, supports_rro) {
-        (true, true) => Ok("rro"),
-        (true, false) => Err(invalid(
-            "bind",
-            "bind-recursive=readonly needs Linux 5.12 on this node: use bind-recursive=writable or \
-             bind-recursive=disabled, or a newer kernel",
-        )),
-        (false, _) => Ok("ro"),
+/// Replaces the option `rro` for a kernel that lacks it. Each of the host's `mount_points` below such
+/// a source gets a read-only mount of its own, unless another mount of the task covers it.
+pub(super) fn replace_rro(mounts: &mut Vec<BindMount>, mount_points: &BTreeSet<PathBuf>) {
+    let targets = Vec::from_iter(mounts.iter().map(|mount| PathBuf::from(&mount.target)));
+    let mut submounts = Vec::new();
+    for mount in mounts.iter_mut() {
+        let Some(option) = mount.options.iter_mut().find(|it| *it == "rro") else { continue };
+        "ro".clone_into(option);
+        let (source, own_target) = (resolve(&mount.source), Path::new(&mount.target));
+        for point in mount_points.iter().filter(|point| **point != source) {
+            let Ok(inner) = point.strip_prefix(&source) else { continue };
+            let target = own_target.join(inner);
+            let covers =
+                |other: &PathBuf| !own_target.starts_with(other) && target.starts_with(other);
+            // A later mount above it may have hidden the mount point.
+            if !targets.iter().any(covers) && point.exists() {
+                submounts.push(BindMount::bind(point, &target.to_string_lossy(), true));
+            }
+        }
     }
+    mounts.append(&mut submounts);
 }
 
 /// Whether the kernel has `mount_setattr(2)` (Linux 5.12), which recursive read-only mounts need.
@@ -292,20 +300,24 @@ mod tests {
     }
 
     #[test]
-    fn read_only_is_recursive_where_the_kernel_can() {
-        assert_eq!(access(true, false, true), "rro");
-        assert_eq!(access(true, false, false), "ro");
-        assert_eq!(access(true, true, true), "ro");
-        assert_eq!(access(false, false, true), "rw");
-    }
-
-    #[test]
-    fn explicit_recursive_read_only_needs_kernel_support() {
-        assert_eq!(recursive_access(true, true).unwrap(), "rro");
-        assert_eq!(recursive_access(false, true).unwrap(), "ro");
-        assert_eq!(recursive_access(false, false).unwrap(), "ro");
-        let error = recursive_access(true, false).unwrap_err().to_string();
-        assert!(error.contains("needs Linux 5.12"), "{error}");
+    fn without_rro_each_submount_gets_a_read_only_mount() {
+        let mut mounts = vec![
+            BindMount::with_access(Path::new("/"), "/host", "rro"),
+            BindMount::with_access(Path::new("/tmp"), "/host/etc", "rw"),
+            BindMount::with_access(Path::new("/"), "/writable-submounts", "ro"),
+        ];
+        let points = ["/", "/proc", "/proc/sys", "/etc", "/no such directory"].map(PathBuf::from);
+        replace_rro(&mut mounts, &BTreeSet::from(points));
+        let describe =
+            |it: &BindMount| format!("{} {} {}", it.source.display(), it.target, it.options[2]);
+        let expected = [
+            "/ /host ro",
+            "/tmp /host/etc rw",
+            "/ /writable-submounts ro",
+            "/proc /host/proc ro",
+            "/proc/sys /host/proc/sys ro",
+        ];
+        assert_eq!(Vec::from_iter(mounts.iter().map(describe)), expected);
     }
 
     #[test]

@@ -15,10 +15,10 @@ use skep_base::units::parse_decimal_size;
 use skep_model::data_name::DataName;
 use skep_model::service::{LogDriver, MountKind};
 use skep_os::failpoint::{Point, hit};
+use skep_os::mount_table;
 
 use super::api_mounts::ApiMounts;
 use super::bundle::{self, BundleInputs, HostFeatures};
-use super::cgroup::CgroupVersion;
 use super::error::{IoContext, RuntimeError, ignore_not_found};
 use super::inputs::ContainerInputs;
 use super::mounts::{self, BindMount};
@@ -72,13 +72,7 @@ impl Runtime {
         volume::write_list(&paths.volumes(), &volumes)?;
         self.volumes.transfers().admit_task(task, &volumes)?;
         let api = self.api_mounts(&paths);
-        let (mut mounts, copy_ups) = mounts::user_mounts(
-            inputs,
-            container,
-            &self.volumes,
-            &api,
-            self.has_recursive_read_only,
-        )?;
+        let (mut mounts, copy_ups) = mounts::user_mounts(inputs, container, &self.volumes, &api)?;
         self.volumes.stamp_binds(&inputs.claimed_binds);
         self.volumes.record_standby_baselines(&inputs.claimed_binds);
         self.volumes.renew_origins(&volumes, &inputs.container.mounts, &inputs.claimed_binds);
@@ -132,7 +126,6 @@ impl Runtime {
         }
         let workdir = workdir(inputs.workdir(), dir)?;
         let host = HostFeatures {
-            cgroup_v2: self.cgroups.version() == CgroupVersion::V2,
             can_limit_memory: self.cgroups.has("memory"),
             can_limit_swap: self.cgroups.has_swap(),
             arch: std::env::consts::ARCH,
@@ -153,6 +146,11 @@ impl Runtime {
             user.uid,
             user.first_added_group,
         );
+        if !self.has_recursive_read_only {
+            let mounted =
+                mount_table::mounted().context("read the mount table for", &paths.exec)?;
+            mounts::replace_rro(mounts, &mounted.into_iter().collect());
+        }
         let config = bundle::config(&BundleInputs {
             inputs,
             host,
@@ -487,7 +485,7 @@ mod tests {
         inputs.image.volumes = vec!["/of/image//".to_owned()];
         let task = TaskId::new(7);
         let api = ApiMounts { api_socket: &root, exec_root: &root, task_dir: &root };
-        mounts::user_mounts(&inputs, task, &volumes, &api, true).unwrap();
+        mounts::user_mounts(&inputs, task, &volumes, &api).unwrap();
         let mut names = volume_names(&inputs, task);
         names.sort();
         let created: Vec<_> =

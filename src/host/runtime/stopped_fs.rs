@@ -72,8 +72,8 @@ impl Runtime {
                 .run("use", "skep volume export");
             return Err(DataError::Volume(problem).into());
         }
-        let (api, has_rro) = (self.api_mounts(&paths), self.has_recursive_read_only);
-        let (mut mounts, _) = user_mounts(inputs, id, &self.volumes, &api, has_rro)?;
+        let api = self.api_mounts(&paths);
+        let (mut mounts, _) = user_mounts(inputs, id, &self.volumes, &api)?;
         mounts.retain(|it| it.source.is_absolute() && (it.source.is_dir() || it.source.is_file()));
         mounts.sort_unstable_by_key(|it| it.target.len());
         let opened = std::thread::scope(|scope| {
