@@ -156,7 +156,9 @@ pub(crate) fn start_obstacle(
             matches!(it.desired_state, TaskState::Ready | TaskState::Running)
                 && !(it.verdict.has_started() && is_accepted(&it.node_id))
         })?;
-        let last = slot.iter().rfind(|it| !it.should_run()).filter(|_| task.status.err.is_empty());
+        let last = slot.iter().rfind(|it| !it.should_run());
+        // The loss of a node explains why the task exists, and not why it has yet to start.
+        let last = last.filter(|last| task.status.err.is_empty() && !last.is_node_down);
         Some(error_of(last.unwrap_or(task)))
     })
 }
@@ -237,6 +239,24 @@ pub(crate) fn rollback_cause<'a>(service: &Service, tasks: &[&'a Task]) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_loss_of_a_node_is_no_obstacle_to_the_replacement() {
+        let task = |desired: &str, status: &str| -> Task {
+            let json = format!(r#"{{"Slot": 1, "DesiredState": "{desired}", "Status": {status}}}"#);
+            serde_json::from_str(&json).unwrap()
+        };
+        let obstacle = |predecessor: ObservedTask| {
+            let next = ObservedTask::new(task("running", r#"{"State": "preparing"}"#), None);
+            start_obstacle(&Service::default(), &[predecessor, next], &|_| true)
+                .unwrap()
+                .to_string()
+        };
+        let lost = task("shutdown", r#"{"State": "running"}"#);
+        assert_eq!(obstacle(ObservedTask::new(lost, Some(&Node::default()))), "");
+        let failed = task("shutdown", r#"{"State": "failed", "Err": "exit 3"}"#);
+        assert_eq!(obstacle(ObservedTask::new(failed, None)), "exit 3");
+    }
 
     #[test]
     fn an_observed_task_keeps_its_reported_state() {

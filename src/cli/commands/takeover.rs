@@ -192,6 +192,7 @@ fn wait_for_services(plan: &TakeoverPlan, ctx: &mut Context) -> Result<Vec<Probl
     services.retain(|service| {
         service.spec.mode.replicated.is_some()
             && !service.is_held()
+            && !service.spec.kind().is_one_off()
             && plan.stranded.iter().all(|data| !data.services.contains(&service.spec.name))
     });
     ctx.flush()?;
