@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use skep_base::base64;
 use skep_base::collections::{BTreeMap, BTreeSet};
-use skep_compose::load::{Need, STANDARD_INPUT, limits, remove_unused};
+use skep_compose::load::{Need, limits, remove_unused};
 use skep_compose::node::Node;
 use skep_compose::project::{Files, Project};
 use skep_compose::translate::clean;
@@ -280,7 +280,7 @@ impl Folder<'_> {
         if paths.is_empty() {
             return None;
         }
-        let has_newer_copy = failed_deploy::files(name, record.clone()).is_ok_and(|newer| {
+        let has_newer_copy = failed_deploy::files(name, record).is_ok_and(|newer| {
             let lost = self.lost_files(&newer);
             paths.iter().all(|path| lost.contains_key(path))
         });
@@ -441,10 +441,7 @@ impl Outcome {
 
 /// Loads the project again, with the `substitutes` in place of the files on the disk.
 fn load_with(options: &LoadOptions, substitutes: &Contents) -> Option<(Project, Rc<HostFiles>)> {
-    if options.files.iter().any(|file| file == STANDARD_INPUT) {
-        return None;
-    }
-    let host = Rc::new(HostFiles::for_reload(substitutes.clone()));
+    let host = Rc::new(options.host.for_reload(substitutes.clone()));
     let options = LoadOptions { host: Rc::clone(&host), skip_consistency: true, ..options.clone() };
     let (project, _) = load_silently(&options).ok()?;
     Some((project?, host))

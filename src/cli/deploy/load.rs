@@ -66,31 +66,42 @@ pub(crate) struct LoadOptions {
 pub(crate) struct HostFiles {
     /// The regular files that were read. A pipe may hold what the user keeps off all disks.
     pub read: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
-    /// Set for a second load of the same project: contents that replace the files at these paths.
-    substitutes: Option<BTreeMap<PathBuf, Vec<u8>>>,
+    /// What standard input and the pipes have delivered. They cannot deliver it to a second load.
+    piped: Rc<RefCell<BTreeMap<PathBuf, Vec<u8>>>>,
+    /// Contents that replace the files at these paths.
+    substitutes: BTreeMap<PathBuf, Vec<u8>>,
 }
 
 impl HostFiles {
-    /// For a second load of a project. A pipe reads as empty, because the first load has drained it.
-    pub(crate) fn for_reload(substitutes: BTreeMap<PathBuf, Vec<u8>>) -> Self {
-        Self { substitutes: Some(substitutes), ..Self::default() }
+    /// For a second load of the project.
+    pub(crate) fn for_reload(&self, substitutes: BTreeMap<PathBuf, Vec<u8>>) -> Self {
+        Self { read: RefCell::default(), piped: Rc::clone(&self.piped), substitutes }
+    }
+
+    /// Calls `read` only if the pipe has not been read yet.
+    fn read_pipe(
+        &self,
+        path: &Path,
+        read: impl FnOnce() -> io::Result<Vec<u8>>,
+    ) -> io::Result<Vec<u8>> {
+        if let Some(bytes) = self.piped.borrow().get(path) {
+            return Ok(bytes.clone());
+        }
+        read().inspect(|bytes| drop(self.piped.borrow_mut().insert(path.to_owned(), bytes.clone())))
     }
 }
 
 impl Files for HostFiles {
     fn read(&self, path: &Path, limit: usize) -> io::Result<Vec<u8>> {
-        if let Some(substitutes) = &self.substitutes {
-            if let Some(content) = substitutes.get(&clean(path)) {
-                return Ok(content.clone());
-            }
-            if path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir()) {
-                return Ok(Vec::new());
-            }
+        if let Some(content) = self.substitutes.get(&clean(path)) {
+            return Ok(content.clone());
         }
-        let bytes = read_limited(File::open(path)?, limit)?;
-        if path.is_file() && !path.starts_with("/dev") {
-            self.read.borrow_mut().insert(clean(path), bytes.clone());
+        let read = || read_limited(File::open(path)?, limit);
+        if !path.is_file() || path.starts_with("/dev") {
+            return self.read_pipe(&clean(path), read);
         }
+        let bytes = read()?;
+        self.read.borrow_mut().insert(clean(path), bytes.clone());
         Ok(bytes)
     }
 
@@ -162,7 +173,10 @@ pub(crate) fn load_silently(
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
         0 => None,
         _ if options.document.is_some() => options.document.clone().map(String::into_bytes),
-        1 => Some(read_limited(io::stdin(), limits::FILE_BYTES_MAX).map_err(CliError::Input)?),
+        1 => {
+            let read = || read_limited(io::stdin(), limits::FILE_BYTES_MAX);
+            Some(options.host.read_pipe(Path::new(STANDARD_INPUT), read).map_err(CliError::Input)?)
+        }
         _ => return Err(plain("standard input can be read only once: name the file \"-\" once")),
     };
     let working_directory = options

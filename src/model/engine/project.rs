@@ -42,12 +42,20 @@ engine! {
         always {
             /// The full names of the services that run its definitions.
             services: Vec<String>,
-            /// The manager to which it was sent. Empty once a checkout has replaced its folder.
-            node_id: String = "NodeID",
+            /// The folders that have had its files, and have not got older ones from a checkout.
+            folders: Vec<DeployFolder>,
             directory: String,
             options: Vec<String>,
             /// Empty if they do not fit beside the files of the successful deploy.
             files: Vec<ProjectFile>,
+        }
+    }
+
+    DeployFolder {
+        always {
+            /// The manager that has the folder. Empty for the folder of a remote client.
+            node_id: String = "NodeID",
+            path: String,
         }
     }
 
@@ -255,7 +263,7 @@ mod tests {
         };
         let failed_deploy = Some(FailedDeploy {
             services: vec!["shop_web".into()],
-            node_id: "n1".into(),
+            folders: vec![DeployFolder { node_id: "n1".into(), path: "/app".into() }],
             directory: "/app".into(),
             options: Vec::new(),
             files: vec![file.clone()],

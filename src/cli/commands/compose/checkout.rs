@@ -28,24 +28,42 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         return Err(plain(Problem::new("name a project").run("see", "skep compose ls")));
     }
     let route = project_files::path(&args.project);
-    let mut project: ProjectFiles = ctx.client.get(&route)?;
+    let mut record: ProjectFiles = ctx.client.get(&route)?;
     if args.forget {
         ctx.client.post(&route, &ProjectFiles::default())?;
         return ctx.print_line(&args.project);
     }
-    if args.failed {
-        project = failed_deploy::files(&args.project, project)?;
-    } else if let Some(failed) = &project.failed_deploy {
+    let failed_files =
+        args.failed.then(|| failed_deploy::files(&args.project, &record)).transpose()?;
+    if let Some(failed) = record.failed_deploy.as_ref().filter(|_| !args.failed) {
         let output = args.output.as_ref().map(|it| format!(" -o {}", argument(it)));
         let (subject, output) = ("the recorded files lack", output.unwrap_or_default());
         ctx.warn(&failed_deploy::explain(&args.project, failed, subject, &output))?;
     }
-    let folder = args.output.as_ref().unwrap_or(&project.directory);
+    let folder =
+        args.output.as_ref().unwrap_or(&failed_files.as_ref().unwrap_or(&record).directory);
     let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
-    failed_deploy::record_older_checkout(&args.project, &mut project, &folder, &ctx.client)?;
-    if !args.only.is_empty() {
-        return write_named_files(args, &project, &folder, ctx);
+    // An interrupted checkout may leave older files, so the folder loses its entry before it gets any.
+    if !args.failed {
+        failed_deploy::record_checkout(&args.project, &mut record, &folder, false, &ctx.client)?;
     }
+    let project = failed_files.as_ref().unwrap_or(&record);
+    if !args.only.is_empty() {
+        return write_named_files(args, project, &folder, ctx);
+    }
+    write_all_files(args, project, &folder, ctx)?;
+    if args.failed {
+        failed_deploy::record_checkout(&args.project, &mut record, &folder, true, &ctx.client)?;
+    }
+    Ok(())
+}
+
+fn write_all_files(
+    args: &Checkout,
+    project: &ProjectFiles,
+    folder: &Path,
+    ctx: &mut Context,
+) -> Result<(), CliError> {
     let (mut missing, mut notes) = (Vec::new(), Vec::new());
     for file in &project.files {
         let original = clean(&Path::new("/").join(&file.path));
@@ -72,23 +90,23 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(failed(&path)(error));
             }
-            _ => missing.push((check_inside(path, &folder)?, bytes, file)),
+            _ => missing.push((check_inside(path, folder)?, bytes, file)),
         }
     }
     for (path, bytes, file) in missing {
         write(&path, &bytes, file)?;
         ctx.print_line(&escape::single_line(&format!("Wrote {}", path.display())))?;
     }
-    for path in stale_files(&project, &folder) {
+    for path in stale_files(project, folder) {
         notes.push(match args.force {
             true => format!("Renamed {path:?} to {:?}: the project lacks it.", set_aside(&path)?),
             false => format!("WARNING: {path:?} changes the project: add --force to set it aside."),
         });
     }
     let remedy = "take the current version from a backup or another folder";
-    project_files::warn_of_omitted_files(&project, remedy, ctx)?;
-    mark_current(args, &project, &folder, ctx)?;
-    let (command, directory) = (deploy_command(&project), &project.directory);
+    project_files::warn_of_omitted_files(project, remedy, ctx)?;
+    mark_current(args, project, folder, ctx)?;
+    let (command, directory) = (deploy_command(project), &project.directory);
     notes.push(format!("The project was deployed with '{command}' in {directory}."));
     if folder != Path::new(&project.directory) {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());

@@ -69,7 +69,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
     let last_deploy = project_files::fetch(&stack.name, &ctx.client)?;
     input_files::check(&project, &files, last_deploy.as_ref(), false, ctx)?;
     let read = project_files::collect(&project, &files);
-    failed_deploy::check_not_undone(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
+    failed_deploy::check_not_older(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
     build::set_output(&mut stack, args.quiet_build || args.quiet, false);
     let index = position(&stack, &args.words[0])?;
     let service = &stack.services[index];

@@ -32,11 +32,13 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
         input_files::keep_unread_files(&mut read, last_deploy, &project);
     }
     if !args.trust_folder {
-        failed_deploy::check_not_undone(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
+        failed_deploy::check_not_older(&stack.name, &read, last_deploy.as_ref(), &ctx.client)?;
     }
     // The managers keep the files of a limited number of projects. A stack that consists of one file
     // cannot lose a file unnoticed, so it needs no record.
-    let needs_record = read.files.len() > 1 || last_deploy.is_some();
+    let inputs =
+        read.files.len() + usize::from(project_files::is_from_standard_input(&read.options));
+    let needs_record = inputs > 1 || last_deploy.is_some();
     let options = DeployOptions {
         goal: if args.detach == Some(false) { Goal::Stable } else { Goal::Written },
         dry_run: args.dry_run,

@@ -37,12 +37,18 @@ pub(crate) fn list(client: &Client) -> Result<Vec<String>, CliError> {
     }
 }
 
-/// The files that the loader has read. A project that comes from standard input has none.
+/// Whether the options of recorded files name standard input as a Compose file. The record then has
+/// only the other files, such as `.env`.
+pub(crate) fn is_from_standard_input(options: &[String]) -> bool {
+    options.as_chunks::<2>().0.iter().any(|option| *option == ["-f", STANDARD_INPUT])
+}
+
+/// The regular files that the loader has read.
 pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
-    if load.files.iter().any(|it| it == STANDARD_INPUT) {
-        return ProjectFiles::default();
-    }
     let relative = |name: &String| {
+        if name == STANDARD_INPUT {
+            return name.clone();
+        }
         let path = clean(&std::path::absolute(name).unwrap_or_default());
         path.strip_prefix(&project.directory).unwrap_or(&path).display().to_string()
     };
@@ -113,6 +119,9 @@ pub(crate) fn check_folder(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     check_not_restoring(name, state, escape)?;
+    if is_from_standard_input(&files.options) {
+        return Ok(());
+    }
     let is_here = |it: &ProjectFolder| !it.is_on_other_node && it.path == files.directory;
     let checksum = files.checksum();
     let Some(last) = state.folders.last().filter(|it| !is_here(it) && it.checksum != checksum)

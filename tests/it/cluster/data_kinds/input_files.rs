@@ -249,6 +249,26 @@ fn a_restored_backup_starts_without_the_files_of_a_later_deploy() {
 }
 
 #[test]
+fn a_lost_env_file_stops_a_deploy_whose_compose_file_comes_from_a_pipe() {
+    let site = site_with_password();
+    let [file, pipe] = ["~/app/compose.yaml", "~/app/pipe"].map(|it| site.path(PI1, it));
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let [file, pipe] = [file.display(), pipe.display()];
+    for line in [
+        format!("compose -f - up -d <{file}"),
+        format!("compose -f pipe up -d & cat {file} >{pipe}; wait $!"),
+    ] {
+        site.run(&line);
+        remove(&site, ".env");
+        site.follow(&assert_refused(&site, &line, ".env"), "compose checkout");
+        site.run(&line);
+        assert_password(&site, "secret");
+    }
+    let refusal = site.fails(&format!("compose -f - backup ../backup <{file}"));
+    assert_has(&refusal, &["standard input"]);
+}
+
+#[test]
 fn the_folder_of_a_partly_failed_deploy_gets_the_files_that_its_services_run() {
     let site = Site::new(1);
     let file = "services:\n  \
@@ -274,14 +294,13 @@ fn the_folder_of_a_partly_failed_deploy_gets_the_files_that_its_services_run() {
         assert_password(&site, "new");
     }
 
-    // A fix that has the changes of the failed deploy needs no flag.
-    site.run("compose checkout --force app");
+    // The folder has had the files of the failed deploy again, so a fix needs no flag.
     site.put(PI1, "~/app/.env", "KEY=new\n");
     site.run(UP);
 }
 
 #[test]
-fn an_edited_clone_does_not_undo_a_deploy_that_was_killed() {
+fn no_older_clone_undoes_a_deploy_that_was_killed() {
     let mut site = Site::new(1);
     let file = |key: &str, check: &str| {
         format!(
@@ -300,11 +319,52 @@ fn an_edited_clone_does_not_undo_a_deploy_that_was_killed() {
 
     fs::create_dir(site.path(PI1, "~/clone")).unwrap();
     site.folder = "clone";
-    site.put(PI1, "~/clone/compose.yaml", &(file("old", "true") + "# An edit\n"));
-    assert_has(&site.fails(UP), &["compose.yaml lacks", "db, web", "checkout --failed"]);
-    assert_password(&site, "new");
-    site.put(PI1, "~/clone/compose.yaml", &file("new", "true"));
+    for older in [file("old", "true") + "# An edit\n", file("oldest", "exit 0")] {
+        site.put(PI1, "~/clone/compose.yaml", &older);
+        assert_has(&site.fails(UP), &["folder may lack", "db, web", "checkout --failed"]);
+        assert_password(&site, "new");
+    }
+    // A clone with the same files as the killed deploy is no older than it.
+    site.put(PI1, "~/clone/compose.yaml", &file("new", "false"));
+    site.run("compose run -T --rm db true");
+
+    site.put(PI1, "~/clone/compose.yaml", &file("old", "true"));
+    site.follow(&site.fails(UP), "compose checkout --failed");
+    site.put(PI1, "~/clone/compose.yaml", &file("fixed", "true"));
     site.run(UP);
+    assert_password(&site, "fixed");
+}
+
+#[test]
+fn a_deploy_that_fails_keeps_the_files_of_one_that_has_succeeded_meanwhile() {
+    let site = Site::new(1);
+    let gate = site.path(PI1, "~/gate");
+    fs::create_dir(&gate).unwrap();
+    let write = |key: &str, script: &str| {
+        let file = format!(
+            "services:\n  db: {{image: plain, pull_policy: never, environment: [KEY={key}]}}\n  \
+             import: {{image: plain, pull_policy: never, command: [sh, -c, '{script}'], \
+             volumes: ['{}:/gate:ro']}}\n  \
+             web: {{image: plain, pull_policy: never, \
+             depends_on: {{import: {{condition: service_completed_successfully}}}}}}\n",
+            gate.display()
+        );
+        site.put(PI1, "~/app/compose.yaml", &file);
+    };
+    let script = "until test -e /gate/open; do sleep 0.1; done; exit 3";
+    write("old", "true");
+    site.run(UP);
+    write("failing", script);
+    let mut failing = super::interruptions::spawn(&site, UP);
+    site.wait_for_output("compose exec -T db sh -c 'echo $KEY'", "failing\n");
+    write("newest", script);
+    site.run("compose up -d db");
+    fs::write(gate.join("open"), "").unwrap();
+    assert!(!failing.wait().unwrap().success());
+
+    site.run("compose checkout -o ../other app");
+    let recorded = fs::read_to_string(site.path(PI1, "~/other/compose.yaml")).unwrap();
+    assert_has(&recorded, &["KEY=newest"]);
 }
 
 #[test]

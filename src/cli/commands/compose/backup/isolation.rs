@@ -277,7 +277,7 @@ mod tests {
         let contents = paths.iter().zip(texts).map(|(path, text)| (path.into(), (*text).into()));
         let options = LoadOptions {
             name: Some("copy".to_owned()),
-            host: Rc::new(HostFiles::for_reload(contents.collect())),
+            host: Rc::new(HostFiles::default().for_reload(contents.collect())),
             files: paths,
             ..LoadOptions::default()
         };

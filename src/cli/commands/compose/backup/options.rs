@@ -82,7 +82,7 @@ pub(super) fn apply(options: &mut LoadOptions, stored: &[String], directory: &Pa
         |flag| Vec::from_iter(values(flag).map(|path| directory.join(path).display().to_string()));
     options.name = values("-p").next().or(options.name.take());
     // The deploy may have taken its files from `COMPOSE_FILE`, which the managers do not record.
-    if values("-f").next().is_some() {
+    if values("-f").next().is_some() && !project_files::is_from_standard_input(stored) {
         options.files = paths("-f");
     }
     options.env_files = paths("--env-file");

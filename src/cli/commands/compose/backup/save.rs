@@ -7,6 +7,7 @@ use std::path::Path;
 use skep_archive::{ArchiveError, Backup, copy_backup};
 use skep_base::escape;
 use skep_base::units::human_size_3;
+use skep_compose::load::STANDARD_INPUT;
 use skep_compose::project::Project;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
@@ -58,6 +59,12 @@ impl<R: Read> Read for Interruptible<'_, R> {
 
 /// `-p` alone is enough for most commands, but a backup saves the project's folder.
 fn check_has_folder(files: &LoadOptions) -> Result<(), CliError> {
+    if files.files.iter().any(|file| file == STANDARD_INPUT) {
+        return Err(plain(
+            "a backup needs the Compose file, which comes from standard input: save it in the \
+             project's folder, and deploy it from there",
+        ));
+    }
     let Some(name) = files.name.as_deref().filter(|_| options::finds_no_file(files)) else {
         return Ok(());
     };
@@ -215,7 +222,7 @@ impl Plan {
         revision::check_backup(name, revision::of_folder(&stack, &stored)?, &state)?;
         project_files::check_folder(name, &stored, &state, "", ctx)?;
         loss.map_or(Ok(()), |loss| Err(plain(loss.refusal(&ctx.client))))?;
-        failed_deploy::check_not_undone(name, &stored, last_deploy.as_ref(), &ctx.client)?;
+        failed_deploy::check_not_older(name, &stored, last_deploy.as_ref(), &ctx.client)?;
         if let Some(problem) = older_disk(&ctx.client, stack.services.iter().map(|it| &it.spec)) {
             return Err(plain(problem.prefixed("no backup was written, because of ")));
         }
