@@ -30,8 +30,8 @@ use crate::rounds::hint::{Hints, Watch};
 use crate::rounds::stamp::{self, Status};
 use crate::rounds::{Tree, tree};
 
-/// The most files of one member that are watched. Each watch delays the services a little.
-const WATCHES_MAX: usize = 4_096;
+/// How long the services wait while the watches of one member start.
+const WATCH_START_MAX: Duration = Duration::from_secs(1);
 
 /// Longer than the coarsest granularity of timestamps.
 const TIMESTAMP_WAIT_MAX: Duration = Duration::from_millis(1_200);
@@ -72,7 +72,7 @@ impl Watches {
         directory: &File,
         hints: &mut Hints,
     ) -> io::Result<()> {
-        if !remaining.is_large() || self.0.len() == WATCHES_MAX {
+        if !remaining.is_large() {
             return Ok(());
         }
         let content = Content { file: tree::read(file)?, size: remaining.file.length };
@@ -103,7 +103,7 @@ impl Verification {
             let reason = "the file system does not report all writes of the services";
             return Err(PassError::Failed(reason.into()));
         }
-        let mut watches = Watches::default();
+        let (mut watches, mut watch_time) = (Watches::default(), Duration::ZERO);
         hints.iter_mut().for_each(|(hints, _)| hints.begin_round());
         let wait_until = Instant::now() + TIMESTAMP_WAIT_MAX;
         let mut writer = FrameWriter::create(path.with_extension("new")).map_err(failed)?;
@@ -117,9 +117,16 @@ impl Verification {
                     && stat.len() == remaining.file.length);
             if stat.is_file() && is_from_copy {
                 wait_for_later_ctime(&file, wait_until).map_err(failed)?;
-                if let Some((hints, directory)) = &mut hints {
+                if let Some((hints, directory)) = &mut hints
+                    && watch_time < WATCH_START_MAX
+                {
+                    let start = Instant::now();
                     let added = watches.add(remaining, &file, directory, hints);
                     log_err!(warn, added, "cannot watch {:?}", live.display(&remaining.path));
+                    // The first watch also starts the trace, which must not use up the time.
+                    if watches.0.len() > 1 {
+                        watch_time += start.elapsed();
+                    }
                 }
                 let boot_id = remaining.is_recent(self.time).then(|| boot_id.to_owned());
                 let deferred = DeferredFile { remaining, stamp: stamp_of(&stat), boot_id };
