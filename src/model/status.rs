@@ -132,7 +132,7 @@ impl Wait {
         let (name, cause) = unquote(err).unwrap_or_default();
         let mismatch = match cause {
             _ if cause.starts_with(" is no longer on the disk ") => Mismatch::OtherDisk,
-            _ if cause.starts_with(" is hidden by its former disk ") => Mismatch::FormerDisk,
+            _ if cause.starts_with(" is hidden by a disk ") => Mismatch::Covered,
             _ if cause.starts_with(" may have been rescued ") => Mismatch::AfterDiskError,
             _ if cause.starts_with(" is no longer on ") => Mismatch::Missing,
             _ if cause.starts_with(" has a standby ") => Mismatch::Unconfirmed,
@@ -350,7 +350,7 @@ mod tests {
                 Mismatch::Outdated,
                 Mismatch::Unconfirmed,
                 Mismatch::OtherDisk,
-                Mismatch::FormerDisk,
+                Mismatch::Covered,
                 Mismatch::AfterDiskError,
             ] {
                 let wait = Wait::Data { name: name.into(), mismatch };

@@ -89,8 +89,8 @@ pub enum Mismatch {
     Unconfirmed,
     /// The disk that held the data is not mounted, or an empty one has replaced it.
     OtherDisk,
-    /// The user has continued without the disk that held the data, and that disk has returned.
-    FormerDisk,
+    /// Another disk is mounted over the data, and its files may be older.
+    Covered,
     /// The node has stopped uncleanly after a file system error, and has not reached a leader since.
     /// It may have been unable to record that the data has moved.
     AfterDiskError,
@@ -204,12 +204,12 @@ impl Mismatch {
                     .advise("mount that disk, and list it in /etc/fstab"),
                 ". To use what is there now, even if it is empty, run",
             ),
-            Self::FormerDisk => offer_accept_disk(
+            Self::Covered => offer_accept_disk(
                 Problem::new(format!(
-                    "{data} is hidden by its former disk on {node}, which has returned"
+                    "{data} is hidden by a disk that has been mounted over it on {node}"
                 ))
-                .advise("unmount that disk to continue with the files that have replaced it"),
-                ". To use the files on that disk instead, or after you have copied the others to it, run",
+                .advise("unmount that disk to continue with the hidden files"),
+                ". To use the files on that disk, even if they are older, run",
             ),
             Self::AfterDiskError => Problem::new(format!(
                 "{data} may have been rescued to another node, because {node} has stopped \

@@ -185,6 +185,9 @@ fn task_row(
     let age = age::ago(&task.status.timestamp, now).to_lowercase();
     let state = if names.is_lost(task) {
         "Lost (node is down)".to_owned()
+    } else if task.status.awaits_data() && !task.has_ended() {
+        // After a reboot, the manager still reports the state from before it.
+        format!("Pending {age}")
     } else {
         format!("{} {age}{}", capitalize(task.status.state.as_str()), state_suffix(task, now))
     };

@@ -112,9 +112,14 @@ impl DataStore {
             let free_space = measure.then(|| find_free_space(&path)).flatten();
             let real_path = Some(skep_archive::mounts::resolve(&path))
                 .filter(|real| is_host_path && *real != path);
+            let is_mount_point = measure
+                && is_host_path
+                && mount_table::mounted()
+                    .is_ok_and(|all| all.contains(real_path.as_ref().unwrap_or(&path)));
             let real_path = real_path.map(|real| real.display().to_string()).unwrap_or_default();
             Ok(DataStatus {
                 is_on_other_disk,
+                is_mount_point,
                 real_path,
                 version,
                 baseline,

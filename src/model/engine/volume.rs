@@ -98,8 +98,10 @@ engine! {
             is_network: bool,
         }
         omit {
-            /// The disk that held the data is not mounted, or an empty one has replaced it.
+            /// The disk that held the data is not mounted, or another one has hidden or replaced it.
             is_on_other_disk: bool,
+            /// It is a host path that cannot be renamed. Sent for `size=true`.
+            is_mount_point: bool,
             size: Option<DataSize>,
             version: Option<DataVersion>,
             /// What this copy last had in common with the one that services use. Sent with `version`.

@@ -13,12 +13,12 @@
 //! |----------------------------------------------|------------------|------------------|
 //! | on the recorded disk                         | passes           | passes           |
 //! | below a recorded mount point that is unused  | waits            | waits            |
+//! | on a disk that is mounted over the old one   | waits            | waits            |
 //! | on another disk                              | becomes recorded | waits            |
-//! | on the disk that the user has given up       | waits            | waits            |
 //!
 //! Files below an unused mount point were hidden while the disk was mounted, so they are older than
-//! those on the disk. `skep volume accept-disk` ends a wait. With that command, or by restoring the
-//! data without its disk, the user gives up the disk. If it returns, its files hide the newer ones.
+//! those on the disk. A disk that is mounted over the data may be older too: a running task keeps
+//! writing to the covered files. `skep volume accept-disk` ends a wait.
 //!
 //! A bind also shows the disks that are mounted below its source. Its record lists those that were
 //! mounted when a task started. A stick that the user mounts there while the tasks run therefore does
@@ -62,8 +62,8 @@ struct Record {
     is_directory: bool,
     /// The mount points below the path on which its services depend.
     inner_disks: BTreeSet<DataName>,
-    /// The disk that the user has given up for `disk`.
-    former_disk: Option<Disk>,
+    /// The bytes of [`Found::path`].
+    real_path: Vec<u8>,
 }
 
 /// Why the disks of some data are checked.
@@ -107,17 +107,15 @@ impl Disk {
         self.id.as_ref().zip(other.id.as_ref()).map(|(own, other)| own == other)
     }
 
-    fn is_same(&self, other: &Self) -> bool {
-        self.mount_point == other.mount_point && self.has_same_id(other) != Some(false)
-    }
-
     /// Whether a task must wait, because `found` has taken the place of the data on this disk.
     fn is_replaced_by(&self, found: &Found) -> bool {
-        if self.is_same(&found.disk) {
+        let is_same_mount_point = self.mount_point == found.disk.mount_point;
+        let is_same_id = self.has_same_id(&found.disk);
+        if is_same_mount_point && is_same_id != Some(false) {
             return false;
         }
-        let is_unmounted = self.mount_point != found.disk.mount_point
-            && self.has_same_id(&found.disk) != Some(true)
+        let is_unmounted = !is_same_mount_point
+            && is_same_id != Some(true)
             && found.path.starts_with(self.mount_point())
             && self.mount_point().starts_with(found.disk.mount_point());
         is_unmounted || !found.has_files
@@ -127,24 +125,15 @@ impl Disk {
 impl Record {
     /// Why a task must not use `found`.
     fn mismatch(&self, found: &Found) -> Option<Mismatch> {
-        if self.disk.is_replaced_by(found) {
-            return Some(Mismatch::OtherDisk);
+        let (old, new) = (&self.disk, &found.disk);
+        let is_covered = self.real_path == found.path.as_os_str().as_bytes()
+            && old.mount_point != new.mount_point
+            && new.mount_point().starts_with(old.mount_point())
+            && old.has_same_id(new) != Some(true);
+        if is_covered {
+            return Some(Mismatch::Covered);
         }
-        let has_returned = self.former_disk.as_ref().is_some_and(|it| it.is_same(&found.disk));
-        (has_returned && !self.disk.is_same(&found.disk)).then_some(Mismatch::FormerDisk)
-    }
-
-    /// The record after the user has chosen the data on `disk`.
-    fn with_chosen_disk(self, disk: Disk) -> Self {
-        let former_disk = if self.disk.is_same(&disk) {
-            self.former_disk
-        } else if self.former_disk.is_some_and(|former| former.is_same(&disk)) {
-            // Otherwise two disks that take turns would stop the tasks at every change.
-            None
-        } else {
-            Some(self.disk)
-        };
-        Self { disk, former_disk, ..self }
+        old.is_replaced_by(found).then_some(Mismatch::OtherDisk)
     }
 }
 
@@ -225,15 +214,15 @@ impl Volumes {
                 found.inner_disks.iter().filter(|it| !it.starts_with(&self.mounter.data_root));
             inner_disks.extend(disks.map(|it| DataName::from_path(it)));
         }
-        let Found { mut disk, is_directory, is_persistent: true, .. } = found else {
+        let Found { path, mut disk, is_directory, is_persistent: true, .. } = found else {
             return Ok(recorded);
         };
         // Early in a boot, udev may not have published the ID yet.
         if let Some(old) = recorded.as_ref().filter(|it| it.disk.mount_point == disk.mount_point) {
             disk.id = disk.id.or_else(|| old.disk.id.clone());
         }
-        let former_disk = recorded.as_ref().and_then(|it| it.former_disk.clone());
-        let record = Record { disk, is_directory, inner_disks, former_disk };
+        let record =
+            Record { disk, is_directory, inner_disks, real_path: path.into_os_string().into_vec() };
         if recorded.as_ref() != Some(&record) {
             // A full or read-only data root must not keep a task from starting.
             log_err_chain!(
@@ -309,8 +298,9 @@ impl Volumes {
     /// Replaces `record` with one for the disk that has the path now.
     fn choose_disk(&self, name: &DataName, record: Record) -> Result<(), DataError> {
         match self.find_disk(name)? {
-            Found { disk, is_directory, is_persistent: true, .. } => {
-                self.store_disk(name, Record { is_directory, ..record.with_chosen_disk(disk) })
+            Found { path, disk, is_directory, is_persistent: true, .. } => {
+                let real_path = path.into_os_string().into_vec();
+                self.store_disk(name, Record { disk, is_directory, real_path, ..record })
             }
             _ => self.forget_disk(name),
         }
@@ -405,18 +395,24 @@ mod tests {
             ("not mounted, without IDs", &disk("/ssd", ""), disk("/", ""), "/ssd/db", true, true),
             ("swapped", &ssd, disk("/ssd", "b"), "/ssd/db", true, false),
             ("a link leads elsewhere now", &ssd, card.clone(), "/home/db", true, false),
-            ("a new disk hides the data", &card, ssd.clone(), "/ssd/db", true, false),
+            ("a new disk hides the data", &card, ssd.clone(), "/ssd/db", true, true),
+            ("a new link leads to a new disk", &card, ssd.clone(), "/ssd/moved", true, false),
             ("mounted as a whole", &disk("/ssd/db", "a"), ssd.clone(), "/ssd/db", true, false),
         ] {
+            let (inner_disks, real_path) = (BTreeSet::new(), "/ssd/db".into());
+            let record =
+                Record { disk: recorded.clone(), is_directory: true, inner_disks, real_path };
             let waits = [false, true].map(|has_files| {
-                recorded.is_replaced_by(&Found {
-                    path: path.into(),
-                    disk: current.clone(),
-                    has_files,
-                    is_directory: true,
-                    is_persistent: true,
-                    inner_disks: Vec::new(),
-                })
+                record
+                    .mismatch(&Found {
+                        path: path.into(),
+                        disk: current.clone(),
+                        has_files,
+                        is_directory: true,
+                        is_persistent: true,
+                        inner_disks: Vec::new(),
+                    })
+                    .is_some()
             });
             assert_eq!(waits, [waits_if_empty, waits_with_files], "{case}");
         }
@@ -425,8 +421,8 @@ mod tests {
     #[test]
     fn the_file_format_is_stable() {
         let inner_disks = BTreeSet::from(["/ssd/db/archive".into()]);
-        let (disk, former_disk) = (disk("/ssd", "1234-ABCD"), Some(disk("/ssd", "")));
-        let record = Record { disk, is_directory: true, inner_disks, former_disk };
+        let (disk, real_path) = (disk("/ssd", "1234-ABCD"), "/ssd/db".into());
+        let record = Record { disk, is_directory: true, inner_disks, real_path };
         let records = Records::from([("/ssd/db".into(), record)]);
         let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -170,7 +170,7 @@ impl Planner<'_> {
             if let Some(Source { name: new, .. }) =
                 service.new.source_at(target).filter(|it| it.name.is_bind())
                 && let Some(node) = self.writing_node(service, other, path)
-                && self.status(path, node).is_some_and(|it| !it.exists)
+                && self.status(path, node).is_some_and(|it| !it.exists && !it.is_on_other_disk)
                 && self.has_content(&new, node)
             {
                 service.refuse(suggest_removal(

@@ -204,9 +204,7 @@ impl Merge {
     fn is_usable(&self, node: &Node, mismatch: Option<Mismatch>) -> bool {
         let managers = self.store.nodes().filter(|it| it.manager.is_some());
         match mismatch {
-            None | Some(Mismatch::OtherDisk | Mismatch::FormerDisk | Mismatch::AfterDiskError) => {
-                true
-            }
+            None | Some(Mismatch::OtherDisk | Mismatch::Covered | Mismatch::AfterDiskError) => true,
             Some(Mismatch::Unconfirmed) => managers.map(|manager| manager.id).eq([node.id]),
             Some(Mismatch::Missing | Mismatch::Outdated) => false,
         }

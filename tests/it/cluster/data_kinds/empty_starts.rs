@@ -12,6 +12,7 @@ use crate::node::{Node, run_checked};
 use crate::service::task_pid;
 
 const OTHER_DISK: &str = "is no longer on the disk that held it on pi2";
+const COVERED: &str = "is hidden by a disk that has been mounted over it on pi2";
 
 impl Site {
     /// Mounts a disk at `~/ssd` of pi2 until its next boot. A disk with a new label is empty.
@@ -81,6 +82,9 @@ fn a_disk_that_was_mounted_by_hand_is_awaited_and_its_standby_keeps_the_data() {
     site.reboot(PI2);
     site.wait_for_task_error("app_db", OTHER_DISK);
     assert!(site.service_problems().contains(OTHER_DISK));
+    let states =
+        site.run("service ps -f desired-state=running --format {{.CurrentState}} app_db").out;
+    assert!(!states.contains("Running"), "{states}");
     site.fails("check --cluster --strict");
     site.wait_for_failed_round();
     let export = site.fails("volume export -o ../ssd.tar ~/ssd");
@@ -151,6 +155,41 @@ fn a_standby_offers_no_promotion_for_a_disk_that_it_has_not_copied() {
 }
 
 #[test]
+fn a_disk_that_covers_a_running_service_stops_its_export_and_its_next_start() {
+    let mut site = Site::new(2);
+    let create = "service create -q --constraint node.hostname==pi2";
+    site.mount_by_hand_at("first", "~/new");
+    site.run(&format!("{create} --name copy --mount type=bind,src=~/new,dst=/data plain"));
+    site.run("exec copy sh -c 'echo older >/data/rows; sync'");
+    site.run("service rm copy");
+    site.put(PI2, "~/ssd/rows", "newer\n");
+    site.run(&format!("{create} --name db --mount type=bind,src=~/ssd,dst=/data plain"));
+
+    site.mount_by_hand("first");
+    let export = site.fails("volume export -o ../ssd.tar ~/ssd");
+    assert!(export.contains("is hidden by a disk"), "{export}");
+    site.run("service update -d --force db");
+    site.wait_for_task_error("db", COVERED);
+    site.reboot(PI2);
+    site.wait_for_file("db", "/data/rows", "newer\n");
+}
+
+#[test]
+fn a_restore_refuses_a_full_mount_point_before_it_asks() {
+    let site = Site::new(2);
+    site.mount_by_hand("first");
+    site.compose_file(&["db: image: db, volumes: ['~/ssd:/data']"]);
+    site.run("compose up -d");
+    site.wait_on("db", PI2);
+    site.run("compose exec -T db sh -c 'echo first >/data/rows'");
+    site.run("compose backup ../backup");
+    site.run("compose down");
+    let refusal = site.fails("compose restore ../backup");
+    assert!(refusal.contains("is a mount point and is not empty, so nothing was"), "{refusal}");
+    site.run("compose up -d");
+}
+
+#[test]
 fn a_returning_disk_does_not_hide_restored_files() {
     // The disk has the whole bind, or only a directory inside it.
     for (mount_point, hidden) in
@@ -175,7 +214,7 @@ fn a_returning_disk_does_not_hide_restored_files() {
 
         site.mount_by_hand_at("first", mount_point);
         site.run("service update -d --force media");
-        let errors = site.wait_for_task_error("media", "is hidden by its former disk on pi2");
+        let errors = site.wait_for_task_error("media", COVERED);
         site.run(&site.remedy(&errors, "volume accept-disk", hidden));
         site.wait_for_file("media", "/data/films/list", "wrong\n");
     }

@@ -394,6 +394,14 @@ fn check_targets(imports: &[Import<'_>], client: &Client) -> Result<Vec<String>,
         );
         let statuses = data::check_space(&client.on_node(id), host, &needs)?;
         for (Import { real_name: name, is_outside, .. }, status) in own.into_iter().zip(statuses) {
+            if status.is_mount_point && status.has_content {
+                let cause = format!(
+                    "{name} on {host} is a mount point and is not empty, so nothing was changed"
+                );
+                return Err(plain(
+                    Problem::new(cause).about(name).advise("move its content away first"),
+                ));
+            }
             lines.extend(match (status.has_content, name.is_bind()) {
                 (true, true) if *is_outside => {
                     Some(format!("{name} on {host} {SET_ASIDE}, outside this directory."))

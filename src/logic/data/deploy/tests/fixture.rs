@@ -223,6 +223,10 @@ impl World {
             ] => {
                 self.add_status(kind, name, host, version);
             }
+            ["unmounted", name, host] => {
+                let status = DataStatus { is_on_other_disk: true, ..<_>::default() };
+                self.statuses.entry(name.into()).or_default().insert(node(host).id, status);
+            }
             ["baseline", name, digest] => {
                 let status = self.statuses.get_mut(name).unwrap().get_mut(&node("here").id);
                 status.unwrap().baseline =

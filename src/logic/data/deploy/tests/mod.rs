@@ -363,6 +363,7 @@ fn a_renamed_stack_does_not_start_a_second_writer() {
         ("a /s x:/x", "runs n2 a-other /s w:/x, claim /s n2 a-other", "W already writes to bind"),
         ("a /t", &format!("{bind}, content /t n2"), "E /s seems to be /t now"),
         ("a /t", &format!("{bind}, content /t n2, content /s n2"), ""),
+        ("a /t", &format!("{bind}, content /t n2, unmounted /s n2"), ""),
         ("a v arg:worker", volume, "W already writes to volume"),
         ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
         ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
