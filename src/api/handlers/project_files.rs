@@ -4,7 +4,7 @@
 use skep_daemon::engine::Engine;
 use skep_logic::command::Command;
 use skep_logic::view::View;
-use skep_model::engine::project::{PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
+use skep_model::engine::project::{DeployFolder, PROJECTS_MAX, ProjectFiles, RESOURCE_KIND};
 use skep_model::node::Node;
 use skep_model::problem::Problem;
 use skep_model::project_record::Folder;
@@ -47,13 +47,14 @@ pub(super) fn set(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<R
     }
     let payload = serde_json::to_vec(&project).map_err(|it| ApiError::invalid(it.to_string()))?;
     let old = view.project_files.iter().find(|it| it.name == name);
-    if !project.files.is_empty() && !request.query.flag("keep-folder") {
+    let has_folder = !project.is_empty() && !project.has_piped_compose_file();
+    if has_folder && !request.query.flag("keep-folder") {
         let old: Option<ProjectFiles> =
             old.and_then(|it| crate::request::decode_json(&it.payload).ok());
         record_folder(engine, &view, &name, &project, old.as_ref())?;
     }
     let command = match old {
-        old if project.files.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),
+        old if project.is_empty() => old.map(|it| Command::RemoveResource { id: it.id }),
         Some(old) if old.payload == payload => None,
         None if view.project_files.len() >= PROJECTS_MAX => {
             let problem = Problem::new(format!(
@@ -96,6 +97,15 @@ fn record_folder(
     super::project_record::edit(engine, name, &|record| {
         if record.folders.is_empty() {
             record.folders.extend(old.map(|it| folder(it, None)));
+        }
+        // The folders of a failed deploy are outdated now, unless the user has edited them since.
+        if let Some(failed) = old.and_then(|it| it.failed_deploy.as_ref())
+            && new.failed_deploy.is_none()
+        {
+            for DeployFolder { node_id, path, checksum } in &failed.folders {
+                let node = node_id.parse().ok();
+                record.add_folder(Folder { node, path: path.clone(), checksum: *checksum });
+            }
         }
         record.add_folder(folder(new, own.map(|it| it.id)));
         // The services of a stack spread over the nodes, so a stack has no home node.

@@ -30,6 +30,8 @@ use crate::context::Context;
 use crate::defaults::DEFAULT_HOST;
 use crate::error::{CliError, plain};
 
+const DELIBERATE: &str = "If the change is deliberate, deploy once with --trust-folder.";
+
 /// The recorded content of files, by their paths on this machine.
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
@@ -42,6 +44,16 @@ pub(crate) fn check(
     is_trusted: bool,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
+    if options.env_files.is_empty()
+        && record.is_some_and(ProjectFiles::has_piped_env_file)
+        && !is_trusted
+    {
+        return Err(plain(format!(
+            "the last deploy of project {} read its variables from a pipe, but this command has no \
+             --env-file, so nothing was changed. Add that option.\n{DELIBERATE}",
+            name_of(project)
+        )));
+    }
     let Some(loss) = find_loss(project, options, record, &ctx.client)? else { return Ok(()) };
     if is_trusted {
         return ctx.warn(&loss.cause());
@@ -104,7 +116,7 @@ pub(crate) fn keep_unread_files(
         if is_lost(path) {
             files.files.retain(|file| file.path != name);
         }
-        if !files.files.is_empty() && files.files.iter().all(|file| file.path != name) {
+        if !files.is_empty() && files.files.iter().all(|file| file.path != name) {
             files.files.push(ProjectFile { path: name, ..recorded.clone() });
         }
     }
@@ -183,6 +195,10 @@ impl Loss {
     pub(crate) fn refusal(&self, client: &Client) -> Problem {
         let cause = self.cause().suffixed(", so nothing was changed").separated_by(". ");
         let problem = match self.kind {
+            // As in Docker Compose, the first Compose file's directory is the project's.
+            LossKind::LostFiles if self.directory.starts_with("/dev") => cause.advise(
+                "The Compose file is a pipe, so add --project-directory with the project's folder.",
+            ),
             LossKind::LostFiles => {
                 cause.run("Get the managers' copy with", self.checkout_command(client))
             }
@@ -196,10 +212,7 @@ impl Loss {
                 cause.advise(format!("Add {}.", Vec::from_iter(flags).join(" ")))
             }
         };
-        problem.followed_by(
-            "\n",
-            "If the change is deliberate, deploy once with --trust-folder.".into(),
-        )
+        problem.followed_by("\n", DELIBERATE.into())
     }
 
     fn checkout_command(&self, client: &Client) -> String {

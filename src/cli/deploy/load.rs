@@ -67,7 +67,7 @@ pub(crate) struct HostFiles {
     /// The regular files that were read. A pipe may hold what the user keeps off all disks.
     pub read: RefCell<BTreeMap<PathBuf, Vec<u8>>>,
     /// What standard input and the pipes have delivered. They cannot deliver it to a second load.
-    piped: Rc<RefCell<BTreeMap<PathBuf, Vec<u8>>>>,
+    pub piped: Rc<RefCell<BTreeMap<PathBuf, Vec<u8>>>>,
     /// Contents that replace the files at these paths.
     substitutes: BTreeMap<PathBuf, Vec<u8>>,
 }

@@ -33,6 +33,17 @@ engine! {
             failed_deploy: Option<FailedDeploy>,
             /// The files that did not fit into [`FILES_BYTES_MAX`].
             omitted_files: Vec<OmittedFile>,
+            piped: Option<PipedInput>,
+        }
+    }
+
+    /// What a deploy has read from standard input and other pipes. The managers keep no content.
+    PipedInput {
+        always {
+            /// Its share of [`ProjectFiles::checksum`].
+            checksum: u32,
+            has_compose_file: bool,
+            has_env_file: bool,
         }
     }
 
@@ -42,20 +53,26 @@ engine! {
         always {
             /// The full names of the services that run its definitions.
             services: Vec<String>,
-            /// The folders that have had its files, and have not got older ones from a checkout.
+            /// The folders that have had its files, or those of a failed deploy before it, and have
+            /// not got older ones from a checkout.
             folders: Vec<DeployFolder>,
             directory: String,
             options: Vec<String>,
-            /// Empty if they do not fit beside the files of the successful deploy.
+            /// The [`ProjectFiles::checksum`] of its input.
+            checksum: u32,
+            /// Empty if they do not fit beside the files of the successful deploy, or if the Compose
+            /// file has come from a pipe.
             files: Vec<ProjectFile>,
         }
     }
 
     DeployFolder {
         always {
-            /// The manager that has the folder. Empty for the folder of a remote client.
+            /// The manager that has the folder. Empty for a remote client or a piped Compose file.
             node_id: String = "NodeID",
             path: String,
+            /// Of the failed deploy whose files it has had.
+            checksum: u32,
         }
     }
 
@@ -207,7 +224,26 @@ impl ProjectFiles {
     #[must_use]
     pub fn checksum(&self) -> u32 {
         let kept = self.files.iter().map(|file| self.checksum_of(file));
-        kept.chain(self.omitted_files.iter().map(|file| file.checksum)).fold(0, u32::wrapping_add)
+        let omitted = self.omitted_files.iter().map(|file| file.checksum);
+        kept.chain(omitted)
+            .chain(self.piped.iter().map(|it| it.checksum))
+            .fold(0, u32::wrapping_add)
+    }
+
+    /// Whether it describes no deploy. Storing such a value deletes the project's record.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.piped.is_none()
+    }
+
+    #[must_use]
+    pub fn has_piped_compose_file(&self) -> bool {
+        self.piped.as_ref().is_some_and(|piped| piped.has_compose_file)
+    }
+
+    #[must_use]
+    pub fn has_piped_env_file(&self) -> bool {
+        self.piped.as_ref().is_some_and(|piped| piped.has_env_file)
     }
 
     fn checksum_of(&self, ProjectFile { path, data, .. }: &ProjectFile) -> u32 {
@@ -263,9 +299,10 @@ mod tests {
         };
         let failed_deploy = Some(FailedDeploy {
             services: vec!["shop_web".into()],
-            folders: vec![DeployFolder { node_id: "n1".into(), path: "/app".into() }],
+            folders: vec![DeployFolder { node_id: "n1".into(), path: "/app".into(), checksum: 8 }],
             directory: "/app".into(),
             options: Vec::new(),
+            checksum: 8,
             files: vec![file.clone()],
         });
         let files = ProjectFiles {
@@ -276,6 +313,7 @@ mod tests {
             is_stack: true,
             failed_deploy,
             omitted_files: vec![OmittedFile { path: "/app/large.json".into(), checksum: 7 }],
+            piped: Some(PipedInput { checksum: 9, has_compose_file: false, has_env_file: true }),
         };
         expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
             .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));

@@ -61,11 +61,11 @@ pub(super) fn run(args: &Up, files: LoadOptions, ctx: &mut Context) -> Result<()
     if let Some(last_deploy) = &last_deploy {
         input_files::keep_unread_files(&mut stored, last_deploy, &project);
     }
-    let record = check_record(args, &stack.name, (&stored, revision), ctx)?;
-    input_files::check(&project, &files, last_deploy.as_ref(), args.trust_folder, ctx)?;
     if !args.trust_folder {
         failed_deploy::check_not_older(&stack.name, &stored, last_deploy.as_ref(), &ctx.client)?;
     }
+    let record = check_record(args, &stack.name, (&stored, revision), ctx)?;
+    input_files::check(&project, &files, last_deploy.as_ref(), args.trust_folder, ctx)?;
     let is_recorded = last_deploy.as_ref() == Some(&stored)
         && record.as_ref().is_some_and(|state| project_files::is_last_folder(&stored, state));
     args.scale.iter().try_for_each(|text| scale(&mut stack, text))?;

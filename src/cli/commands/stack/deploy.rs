@@ -36,8 +36,7 @@ pub(super) fn run(args: &Deploy, ctx: &mut Context) -> Result<(), CliError> {
     }
     // The managers keep the files of a limited number of projects. A stack that consists of one file
     // cannot lose a file unnoticed, so it needs no record.
-    let inputs =
-        read.files.len() + usize::from(project_files::is_from_standard_input(&read.options));
+    let inputs = read.files.len() + usize::from(read.piped.is_some());
     let needs_record = inputs > 1 || last_deploy.is_some();
     let options = DeployOptions {
         goal: if args.detach == Some(false) { Goal::Stable } else { Goal::Written },

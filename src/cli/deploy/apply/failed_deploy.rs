@@ -22,7 +22,7 @@ use crate::error::{CliError, plain};
 use crate::message::own_names;
 
 /// The most entries of [`FailedDeploy::folders`]. A further one replaces the oldest.
-const FOLDERS_MAX: usize = 32;
+const FOLDERS_MAX: usize = 8;
 
 /// A deploy that has begun, and whose files differ from the recorded ones.
 pub(super) struct Attempt<'a> {
@@ -69,14 +69,23 @@ impl<'a> Attempt<'a> {
         client: &Client,
     ) -> Result<(), CliError> {
         if !services.is_empty() && record.checksum() != self.files.checksum() {
-            let earlier = record.failed_deploy.take().map(|it| it.services).unwrap_or_default();
+            let mut earlier = record.failed_deploy.take().unwrap_or_default();
+            let checksum = self.files.checksum();
+            add_folder(&mut earlier.folders, folder_of(self.files, checksum, client)?);
             let fits = record.size() + self.files.size() <= FILES_BYTES_MAX;
             record.failed_deploy = Some(FailedDeploy {
-                services: Vec::from_iter(BTreeSet::from_iter(earlier.into_iter().chain(services))),
-                folders: vec![own_folder(&self.files.directory, client)?],
+                services: Vec::from_iter(BTreeSet::from_iter(
+                    earlier.services.into_iter().chain(services),
+                )),
+                folders: earlier.folders,
                 directory: self.files.directory.clone(),
                 options: self.files.options.clone(),
-                files: if fits { self.files.files.clone() } else { Vec::new() },
+                checksum,
+                files: if fits && !self.files.has_piped_compose_file() {
+                    self.files.files.clone()
+                } else {
+                    Vec::new()
+                },
             });
         }
         store(self.project, &record, client)
@@ -85,10 +94,36 @@ impl<'a> Attempt<'a> {
 
 /// The folder at `path` on the machine of this command. A remote client may use any manager, so only
 /// the path identifies its folder.
-fn own_folder(path: &str, client: &Client) -> Result<DeployFolder, CliError> {
+fn own_folder(path: &str, checksum: u32, client: &Client) -> Result<DeployFolder, CliError> {
     let node_id =
         if client.is_remote() { String::new() } else { client.brief_info()?.swarm.node_id };
-    Ok(DeployFolder { node_id, path: path.to_owned() })
+    Ok(DeployFolder { node_id, path: path.to_owned(), checksum })
+}
+
+/// The folder from which `files` were read. A piped Compose file is on no node either.
+fn folder_of(
+    files: &ProjectFiles,
+    checksum: u32,
+    client: &Client,
+) -> Result<DeployFolder, CliError> {
+    if files.has_piped_compose_file() {
+        return Ok(DeployFolder {
+            node_id: String::new(),
+            path: files.directory.clone(),
+            checksum,
+        });
+    }
+    own_folder(&files.directory, checksum, client)
+}
+
+fn remove_folder(folders: &mut Vec<DeployFolder>, folder: &DeployFolder) {
+    folders.retain(|other| (&other.node_id, &other.path) != (&folder.node_id, &folder.path));
+}
+
+fn add_folder(folders: &mut Vec<DeployFolder>, folder: DeployFolder) {
+    remove_folder(folders, &folder);
+    folders.drain(..folders.len().saturating_sub(FOLDERS_MAX - 1));
+    folders.push(folder);
 }
 
 /// Records whether a checkout gives `folder` the files of the failed deploy, or older ones.
@@ -99,11 +134,13 @@ pub(crate) fn record_checkout(
     has_failed_files: bool,
     client: &Client,
 ) -> Result<(), CliError> {
-    let Some(FailedDeploy { folders, .. }) = &mut record.failed_deploy else { return Ok(()) };
-    let folder = own_folder(&folder.to_string_lossy(), client)?;
-    folders.retain(|other| *other != folder);
-    folders.extend(has_failed_files.then_some(folder));
-    folders.drain(..folders.len().saturating_sub(FOLDERS_MAX));
+    let Some(failed) = &mut record.failed_deploy else { return Ok(()) };
+    let folder = own_folder(&folder.to_string_lossy(), failed.checksum, client)?;
+    if has_failed_files {
+        add_folder(&mut failed.folders, folder);
+    } else {
+        remove_folder(&mut failed.folders, &folder);
+    }
     store(project, record, client)
 }
 
@@ -120,17 +157,16 @@ pub(crate) fn check_not_older(
     record: Option<&ProjectFiles>,
     client: &Client,
 ) -> Result<(), CliError> {
-    let Some(record) = record else { return Ok(()) };
-    let Some(failed) = &record.failed_deploy else { return Ok(()) };
-    if files(project, record).is_ok_and(|it| it.checksum() == own_files.checksum())
-        || failed.folders.contains(&own_folder(&own_files.directory, client)?)
+    let Some(failed) = record.and_then(|it| it.failed_deploy.as_ref()) else { return Ok(()) };
+    if failed.checksum == own_files.checksum()
+        || failed.folders.contains(&folder_of(own_files, failed.checksum, client)?)
     {
         return Ok(());
     }
     let output = format!(" -o {}", argument(&own_files.directory));
     let problem = explain(project, failed, "this folder may lack", &output);
-    let escape =
-        "If your files are newer, or to undo that deploy, deploy once with --trust-folder.";
+    let escape = "If your files are newer, or to undo that deploy, pass --trust-folder to one 'up' or \
+        'stack deploy'.";
     Err(plain(problem.followed_by("\n", escape.into())))
 }
 

@@ -8,7 +8,7 @@ use skep_compose::load::STANDARD_INPUT;
 use skep_compose::project::{Files, Project};
 use skep_compose::translate::clean;
 use skep_model::engine::project::{
-    FILES_BYTES_MAX, ProjectFile, ProjectFiles, ProjectFolder, ProjectState,
+    FILES_BYTES_MAX, PipedInput, ProjectFile, ProjectFiles, ProjectFolder, ProjectState,
 };
 use skep_model::problem::{Problem, argument};
 
@@ -35,12 +35,6 @@ pub(crate) fn list(client: &Client) -> Result<Vec<String>, CliError> {
         Err(error) if error.is_not_found() => Ok(Vec::new()),
         result => result,
     }
-}
-
-/// Whether the options of recorded files name standard input as a Compose file. The record then has
-/// only the other files, such as `.env`.
-pub(crate) fn is_from_standard_input(options: &[String]) -> bool {
-    options.as_chunks::<2>().0.iter().any(|option| *option == ["-f", STANDARD_INPUT])
 }
 
 /// The regular files that the loader has read.
@@ -87,7 +81,23 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         is_stack: false,
         failed_deploy: None,
         omitted_files: Vec::new(),
+        piped: piped_input(load),
     }
+}
+
+fn piped_input(load: &LoadOptions) -> Option<PipedInput> {
+    let piped = load.host.piped.borrow();
+    let is_piped = |name: &String| {
+        let path = clean(&std::path::absolute(name).unwrap_or_default());
+        name == STANDARD_INPUT || piped.get(&path).is_some_and(|bytes| !bytes.is_empty())
+    };
+    let input = PipedInput {
+        // The path of a pipe may differ in each run.
+        checksum: piped.values().map(|bytes| crc32fast::hash(bytes)).fold(0, u32::wrapping_add),
+        has_compose_file: load.files.iter().any(is_piped),
+        has_env_file: load.env_files.iter().any(is_piped),
+    };
+    (input.has_compose_file || input.has_env_file).then_some(input)
 }
 
 /// Refuses a project whose restore has not ended. `escape` is that of [`check_folder`].
@@ -119,7 +129,8 @@ pub(crate) fn check_folder(
     ctx: &mut Context,
 ) -> Result<(), CliError> {
     check_not_restoring(name, state, escape)?;
-    if is_from_standard_input(&files.options) {
+    // No checkout could bring such a folder up to date.
+    if files.has_piped_compose_file() {
         return Ok(());
     }
     let is_here = |it: &ProjectFolder| !it.is_on_other_node && it.path == files.directory;

@@ -131,11 +131,11 @@ impl<'a> Rollout<'a> {
         changed.map(|service| service.name().to_owned()).collect()
     }
 
-    /// The services that the rollout has given a new definition, and that have not failed with it.
+    /// The services that the rollout has given a new definition, unless that has failed to start.
     pub(crate) fn changed_services(&self) -> Vec<String> {
         let mut names = self.planned_services();
-        names
-            .retain(|name| self.progress.get(name.as_str()).is_some_and(|it| it.failure.is_none()));
+        let may_have_run = |progress: &Progress| progress.has_run || progress.failure.is_none();
+        names.retain(|name| self.progress.get(name.as_str()).is_some_and(may_have_run));
         names
     }
 

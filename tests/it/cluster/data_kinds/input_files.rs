@@ -265,7 +265,49 @@ fn a_lost_env_file_stops_a_deploy_whose_compose_file_comes_from_a_pipe() {
         assert_password(&site, "secret");
     }
     let refusal = site.fails(&format!("compose -f - backup ../backup <{file}"));
-    assert_has(&refusal, &["standard input"]);
+    assert_has(&refusal, &["comes from a pipe"]);
+
+    let piped = format!("--env-file pipe up -d & echo KEY=piped >{pipe}; wait $!");
+    site.run(&format!("compose {piped}"));
+    assert_has(&site.fails(UP), &["from a pipe, but this command has no --env-file"]);
+    assert_password(&site, "piped");
+    site.run(BACKUP);
+}
+
+#[test]
+fn a_program_that_has_run_and_failed_protects_its_deploy_until_a_fix_outdates_its_folder() {
+    let mut site = Site::new(1);
+    let write = |site: &Site, script: &str| {
+        fs::create_dir_all(site.path(PI1, &format!("~/{}", site.folder))).unwrap();
+        let file = format!(
+            "name: app\nservices:\n  \
+             migrate: {{image: plain, pull_policy: never, command: [sh, -c, '{script}']}}\n"
+        );
+        site.put(PI1, &format!("~/{}/compose.yaml", site.folder), &file);
+    };
+    write(&site, "true");
+    site.run(UP);
+    write(&site, "exit 3");
+    site.fails(UP);
+
+    site.folder = "clone";
+    write(&site, "true");
+    let piped = format!("compose -f - up -d <{}", site.path(PI1, "~/clone/compose.yaml").display());
+    for line in [UP, &piped] {
+        assert_has(&site.fails(line), &["has changed", "has not succeeded"]);
+    }
+    write(&site, "exit 0");
+    site.run("compose up -d --trust-folder");
+    site.folder = "app";
+    assert_has(&site.fails(UP), &["this folder is outdated"]);
+
+    // The managers have no file of a piped deploy, but they still know that it has failed.
+    site.folder = "clone";
+    write(&site, "exit 4");
+    site.fails(&piped);
+    site.folder = "app";
+    write(&site, "exit 0");
+    assert_has(&site.fails(UP), &["has not succeeded"]);
 }
 
 #[test]
@@ -387,7 +429,7 @@ fn a_checkout_after_a_partly_failed_deploy_does_not_downgrade_the_services() {
     fs::create_dir(site.path(PI1, "~/other")).unwrap();
     site.folder = "other";
     let warning = site.run("compose checkout -o . app").err;
-    assert_has(&warning, &["has changed app_db and has not succeeded"]);
+    assert_has(&warning, &["has changed app_db, app_import and has not succeeded"]);
     for line in [BACKUP, "compose run -T --rm db true"] {
         assert_has(&site.fails(line), &["has not succeeded"]);
     }

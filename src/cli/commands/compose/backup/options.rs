@@ -1,8 +1,9 @@
 //! Finds the options with which a project was deployed, so that a backup from cron needs none.
 
 use std::path::Path;
+use std::rc::Rc;
 
-use skep_compose::load::{Need, STANDARD_INPUT};
+use skep_compose::load::Need;
 use skep_compose::project::Project;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::label;
@@ -26,6 +27,13 @@ pub(super) fn as_deployed(given: &LoadOptions, ctx: &mut Context) -> Result<Load
     let mut deployed = given.clone();
     if let Some(stored) = project_files::fetch(name, &ctx.client)? {
         apply(&mut deployed, &stored.options, &file.directory);
+        // The pipes of the last deploy are gone.
+        if stored.has_piped_compose_file() {
+            deployed.files.clone_from(&given.files);
+        }
+        if stored.has_piped_env_file() {
+            deployed.env_files.clone_from(&given.env_files);
+        }
     }
     if deployed.files.is_empty() {
         deployed.files = files_in_labels(&specs, &file);
@@ -49,19 +57,17 @@ pub(super) fn load_all_profiles(options: &LoadOptions) -> Option<Project> {
 }
 
 pub(super) fn finds_no_file(options: &LoadOptions) -> bool {
-    let options = LoadOptions { need: Need::Names, host: <_>::default(), ..options.clone() };
+    let host = Rc::new(options.host.for_reload(<_>::default()));
+    let options = LoadOptions { need: Need::Names, host, ..options.clone() };
     options.files.is_empty() && load_silently(&options).is_ok_and(|(_, it)| it.found_no_file)
 }
 
 /// Prints nothing, because the caller loads the project again.
 fn load_names(options: &LoadOptions) -> Option<Project> {
-    if options.files.iter().any(|file| file == STANDARD_INPUT) {
-        return None;
-    }
     let options = LoadOptions {
         need: Need::Names,
         skip_consistency: true,
-        host: <_>::default(),
+        host: Rc::new(options.host.for_reload(<_>::default())),
         ..options.clone()
     };
     let (project, diagnostics) = load_silently(&options).ok()?;
@@ -82,7 +88,7 @@ pub(super) fn apply(options: &mut LoadOptions, stored: &[String], directory: &Pa
         |flag| Vec::from_iter(values(flag).map(|path| directory.join(path).display().to_string()));
     options.name = values("-p").next().or(options.name.take());
     // The deploy may have taken its files from `COMPOSE_FILE`, which the managers do not record.
-    if values("-f").next().is_some() && !project_files::is_from_standard_input(stored) {
+    if values("-f").next().is_some() {
         options.files = paths("-f");
     }
     options.env_files = paths("--env-file");

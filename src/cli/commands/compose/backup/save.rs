@@ -7,8 +7,8 @@ use std::path::Path;
 use skep_archive::{ArchiveError, Backup, copy_backup};
 use skep_base::escape;
 use skep_base::units::human_size_3;
-use skep_compose::load::STANDARD_INPUT;
 use skep_compose::project::Project;
+use skep_compose::stack::Stack;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
 use skep_model::engine::project_backup::{Manifest, SavedData};
@@ -58,19 +58,37 @@ impl<R: Read> Read for Interruptible<'_, R> {
 }
 
 /// `-p` alone is enough for most commands, but a backup saves the project's folder.
-fn check_has_folder(files: &LoadOptions) -> Result<(), CliError> {
-    if files.files.iter().any(|file| file == STANDARD_INPUT) {
-        return Err(plain(
-            "a backup needs the Compose file, which comes from standard input: save it in the \
-             project's folder, and deploy it from there",
-        ));
-    }
+fn check_has_folder(files: &LoadOptions, client: &Client) -> Result<(), CliError> {
     let Some(name) = files.name.as_deref().filter(|_| options::finds_no_file(files)) else {
         return Ok(());
     };
+    project_files::fetch(name, client)?.iter().try_for_each(check_not_piped)?;
     let checkout = format!("skep compose checkout -o . {}", argument(name));
     let problem = Problem::new("a backup needs the project's folder, and this has no Compose file");
     Err(plain(problem.run("change to that folder, or fill an empty one with", checkout)))
+}
+
+fn check_not_piped(files: &ProjectFiles) -> Result<(), CliError> {
+    if !files.has_piped_compose_file() {
+        return Ok(());
+    }
+    Err(plain(
+        "a backup needs the Compose file, which comes from a pipe: save it in the project's \
+         folder, and deploy it from there",
+    ))
+}
+
+/// Loads the project with the options of its last deploy, and returns those too.
+fn load_as_deployed(
+    given: &LoadOptions,
+    ctx: &mut Context,
+) -> Result<(LoadOptions, Project, Stack, ProjectFiles), CliError> {
+    input_files::explain(check_has_folder(given, &ctx.client), given, &ctx.client)?;
+    let options = options::as_deployed(given, ctx)?;
+    let (file, stack) = input_files::explain(load_stack(&options), &options, &ctx.client)?;
+    let read = project_files::collect(&file, &options);
+    check_not_piped(&read)?;
+    Ok((options, file, stack, read))
 }
 
 /// A project that may be saved, and what its backup contains.
@@ -192,10 +210,7 @@ impl Plan {
         target: &Path,
         ctx: &mut Context,
     ) -> Result<Self, CliError> {
-        input_files::explain(check_has_folder(files), files, &ctx.client)?;
-        let files = &options::as_deployed(files, ctx)?;
-        let (file, stack) = input_files::explain(load_stack(files), files, &ctx.client)?;
-        let stored = project_files::collect(&file, files);
+        let (ref files, file, stack, stored) = load_as_deployed(files, ctx)?;
         let whole_file =
             options::load_all_profiles(files).map_or_else(|| load_project(files), Ok)?;
         let name = &stack.name;

@@ -50,7 +50,11 @@ pub(crate) struct Progress {
     is_written: bool,
     /// Tasks that had ended before the deploy.
     preexisting: BTreeSet<String>,
-    /// The other tasks of each slot. The manager may delete them before the deploy ends.
+    /// All tasks from before the deploy.
+    earlier: BTreeSet<String>,
+    /// The program of a new task has run, so it may have changed data.
+    pub has_run: bool,
+    /// The tasks of each slot that are not `preexisting`. The manager may delete them before the deploy ends.
     attempts: BTreeMap<(u64, String), BTreeSet<String>>,
     /// When each task, slot or service without tasks was first seen in a state that must not last.
     stuck_since: BTreeMap<String, u64>,
@@ -85,6 +89,7 @@ impl Progress {
             .tasks
             .iter()
             .filter(|task| service.is_some_and(|owner| owner.id == task.service_id));
+        let earlier = tasks.clone().map(|task| task.id.clone()).collect();
         let preexisting =
             tasks.filter(|task| task.has_ended()).map(|task| task.id.clone()).collect();
         let is_restarting = |tasks: &Vec<&ObservedTask>| match tasks.as_slice() {
@@ -98,7 +103,7 @@ impl Progress {
         };
         let has_crashed = service
             .is_some_and(|it| !it.spec.stopped && before.slots(it).values().any(is_restarting));
-        Self { goal, has_crashed, is_written, preexisting, ..Self::default() }
+        Self { goal, has_crashed, is_written, preexisting, earlier, ..Self::default() }
     }
 
     pub(crate) const fn satisfies(&self, condition: Condition) -> bool {
@@ -172,6 +177,8 @@ impl Progress {
         let count = |matches: fn(Verdict) -> bool| {
             latest.iter().filter(|it| matches(it.verdict)).count() as u64
         };
+        let mut new_tasks = slots.values().flatten().filter(|it| !self.earlier.contains(&it.id));
+        self.has_run |= new_tasks.any(|it| it.verdict.has_process() || it.exit_code().is_some());
         let running = count(Verdict::is_up);
         let is_job = service.job_status.is_some();
         let policy = service.spec.task_template.restart_policy.as_ref();
