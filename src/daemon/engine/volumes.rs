@@ -145,7 +145,7 @@ impl<'a> VolumeData<'a> {
 
     /// Lets tasks use a disk that has replaced the one with their data. Returns the affected data.
     pub fn accept_disk(self, name: &DataName) -> Result<Vec<DataName>, HostError> {
-        Ok(self.store.volumes().accept_disk(name)?)
+        Ok(self.store.volumes().accept_disk(name, self.runtime)?)
     }
 
     pub fn detached_copies(self) -> Vec<DetachedCopy> {

@@ -45,6 +45,7 @@ use skep_os::file_system::{self, FileSystem};
 use super::{Volumes, has_options, options};
 use crate::data::error::{DataError, IoContext};
 use crate::data::files::failed;
+use crate::data::tasks::{Mounts, Tasks};
 use crate::data::{fs_timeout, status};
 
 const FILE: &str = "node/data-disks";
@@ -253,16 +254,34 @@ impl Volumes {
     /// Creates the bind sources that were directories and are missing. Returns the accepted names.
     ///
     /// # Errors
-    /// If no task would wait for the disk of `name`, or if a file operation fails.
-    pub fn accept_disk(&self, name: &DataName) -> Result<Vec<DataName>, DataError> {
+    /// If no task would wait for the disk of `name`, if a container still writes to the former files,
+    /// or if a file operation fails.
+    pub fn accept_disk(
+        &self,
+        name: &DataName,
+        tasks: &dyn Tasks,
+    ) -> Result<Vec<DataName>, DataError> {
         let records = self.read_disks()?;
-        let recorded_disk = self.record_name(name).and_then(|it| Some(&records.get(&it)?.disk));
-        let mut accepted = Vec::new();
-        for (other, record) in records.iter().filter(|(_, it)| Some(&it.disk) == recorded_disk) {
+        let own = self.record_name(name).unwrap_or_else(|| name.clone());
+        // The user may name the mount point of the disk, which need not have a record of its own.
+        let is_named = |other: &DataName| {
+            *other == own
+                || (!records.contains_key(&own)
+                    && own.contains(other)
+                    && self.is_on_other_disk(other))
+        };
+        let named = records.iter().filter(|(other, _)| is_named(other));
+        let former_disks = Vec::from_iter(named.map(|(_, record)| &record.disk));
+        let mut changed = Vec::new();
+        for (other, record) in records.iter().filter(|(_, it)| former_disks.contains(&&it.disk)) {
             let found = self.find_disk(other)?;
-            if record.mismatch(&found).is_none() {
-                continue;
+            if let Some(mismatch) = record.mismatch(&found) {
+                check_no_writer(other, mismatch, tasks)?;
+                changed.push((other, record, found));
             }
+        }
+        let mut accepted = Vec::new();
+        for (other, record, found) in changed {
             if other.is_bind() && record.is_directory {
                 let mut builder = std::fs::DirBuilder::new();
                 let created = builder.recursive(true).mode(0o755).create(&found.path);
@@ -372,6 +391,31 @@ impl Volumes {
         state_file::write(&path, Kind::DATA_DISKS, VERSION, &records)
             .map_err(|err| failed(&path, err))
     }
+}
+
+/// Fails if a running container has the former files of this data. Its later writes would be lost.
+fn check_no_writer(
+    name: &DataName,
+    mismatch: Mismatch,
+    tasks: &dyn Tasks,
+) -> Result<(), DataError> {
+    let writer = if mismatch == Mismatch::Covered && name.is_bind() {
+        // A mount of a parent directory does not receive the new disk either.
+        tasks.mounting(std::slice::from_ref(name), Mounts::WithParents)?.pop()
+    } else {
+        tasks.running_with(name)?
+    };
+    let Some(task) = writer else { return Ok(()) };
+    let cause = format!(
+        "task {task} still writes to the former files of {}, so nothing was changed",
+        name.describe()
+    );
+    Err(DataError::Volume(
+        Problem::new(cause)
+            .about(name)
+            .mention("first stop its service with", "skep compose stop")
+            .mention(" or", "skep service scale SERVICE=0"),
+    ))
 }
 
 #[cfg(test)]

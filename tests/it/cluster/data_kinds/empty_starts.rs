@@ -168,6 +168,8 @@ fn a_disk_that_covers_a_running_service_stops_its_export_and_its_next_start() {
     site.mount_by_hand("first");
     let export = site.fails("volume export -o ../ssd.tar ~/ssd");
     assert!(export.contains("is hidden by a disk"), "{export}");
+    let refusal = site.fails("volume accept-disk --node pi2 ~/");
+    assert!(refusal.contains("still writes to the former files"), "{refusal}");
     site.run("service update -d --force db");
     site.wait_for_task_error("db", COVERED);
     site.reboot(PI2);
@@ -215,7 +217,12 @@ fn a_returning_disk_does_not_hide_restored_files() {
         site.mount_by_hand_at("first", mount_point);
         site.run("service update -d --force media");
         let errors = site.wait_for_task_error("media", COVERED);
-        site.run(&site.remedy(&errors, "volume accept-disk", hidden));
+        // The update keeps the old task until the new one is prepared.
+        let accept = site.remedy(&errors, "volume accept-disk", hidden);
+        assert!(site.fails(&accept).contains("still writes"));
+        site.run("service scale media=0");
+        site.run(&accept);
+        site.run("service scale media=1");
         site.wait_for_file("media", "/data/films/list", "wrong\n");
     }
 }
