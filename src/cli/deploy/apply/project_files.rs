@@ -49,7 +49,10 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
     let flags = [
         ("-p", Vec::from_iter(load.name.clone())),
         ("-f", load.files.iter().map(relative).collect()),
-        ("--env-file", load.env_files.iter().map(relative).collect()),
+        (
+            "--env-file",
+            load.env_files.iter().filter(|name| !is_piped(name, load)).map(relative).collect(),
+        ),
         ("--profile", load.profiles.clone()),
         ("--project-directory", load.project_directory.iter().map(|_| ".".to_owned()).collect()),
     ];
@@ -85,17 +88,19 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
     }
 }
 
+/// Whether the file that an option names is standard input or another pipe.
+fn is_piped(name: &str, load: &LoadOptions) -> bool {
+    let path = clean(&std::path::absolute(name).unwrap_or_default());
+    name == STANDARD_INPUT || load.host.piped.borrow().get(&path).is_some_and(|it| !it.is_empty())
+}
+
 fn piped_input(load: &LoadOptions) -> Option<PipedInput> {
     let piped = load.host.piped.borrow();
-    let is_piped = |name: &String| {
-        let path = clean(&std::path::absolute(name).unwrap_or_default());
-        name == STANDARD_INPUT || piped.get(&path).is_some_and(|bytes| !bytes.is_empty())
-    };
     let input = PipedInput {
         // The path of a pipe may differ in each run.
         checksum: piped.values().map(|bytes| crc32fast::hash(bytes)).fold(0, u32::wrapping_add),
-        has_compose_file: load.files.iter().any(is_piped),
-        has_env_file: load.env_files.iter().any(is_piped),
+        has_compose_file: load.files.iter().any(|name| is_piped(name, load)),
+        has_env_file: load.env_files.iter().any(|name| is_piped(name, load)),
     };
     (input.has_compose_file || input.has_env_file).then_some(input)
 }

@@ -271,7 +271,10 @@ fn a_lost_env_file_stops_a_deploy_whose_compose_file_comes_from_a_pipe() {
     site.run(&format!("compose {piped}"));
     assert_has(&site.fails(UP), &["from a pipe, but this command has no --env-file"]);
     assert_password(&site, "piped");
-    site.run(BACKUP);
+    let backup = site.run(&format!("compose {}", piped.replace("up -d", "backup ../backup")));
+    assert_has(&backup.err, &["values of KEY"]);
+    site.run("compose down");
+    assert_has(&site.run("compose restore --force ../backup").out, &["'skep compose up -d'"]);
 }
 
 #[test]

@@ -116,10 +116,13 @@ fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<Problem> {
 }
 
 fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {
+    // A backup has nothing from a pipe either.
+    let empty_pipes =
+        options.host.piped.borrow().keys().map(|it| (it.clone(), Vec::new())).collect();
     let options = LoadOptions {
         name: Some(project.to_owned()),
         skip_shell_variables: true,
-        host: <_>::default(),
+        host: std::rc::Rc::new(options.host.for_reload(empty_pipes)),
         ..options.clone()
     };
     let (file, diagnostics) = load_silently(&options).ok()?;
