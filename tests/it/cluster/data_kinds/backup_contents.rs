@@ -100,7 +100,7 @@ fn a_backup_names_external_secrets_and_a_definition_that_was_rolled_back() {
     site.wait_for_output(state, "rollback_completed\n");
     site.run("compose restart");
     let warnings = site.run("compose backup ../backup").err;
-    assert_has(&warnings, &["compose.yaml has an edit that was not deployed"]);
+    assert_has(&warnings, &["compose.yaml has an edit whose deploy has failed"]);
 
     write("sleep 9999");
     site.run("service update -d --workdir /bin app_web");
