@@ -209,6 +209,8 @@ impl<'a> Rollout<'a> {
             {
                 *failure =
                     std::mem::take(failure).followed_by("; ", describe_reported(&task, service));
+                // A task that runs and is rolled back between two polls is in no snapshot.
+                progress.has_run |= task.exit_code().is_some() || task.verdict(false).has_process();
             }
         }
     }
