@@ -11,6 +11,7 @@ use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag};
 use nix::libc;
 use nix::mount::{MntFlags, umount2};
+use rustix::mount::{OpenTreeFlags, open_tree};
 use skep_model::host_error::ErrorKind;
 
 /// Maximum number of stacked mounts removed from one mount point. Only a few ever exist.
@@ -90,4 +91,10 @@ pub(crate) fn open_in_root(root: &dyn AsFd, path: &Path, flags: OFlag) -> nix::R
 pub(crate) fn normalize_target(target: &str) -> String {
     let parts: Vec<&str> = target.split('/').filter(|p| !p.is_empty() && *p != ".").collect();
     format!("/{}", parts.join("/"))
+}
+
+/// Creates a bind mount of `path` that belongs to no mount namespace. It lacks the mounts below `path`.
+pub(crate) fn detached_mount(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    Ok(open_tree(rustix::fs::CWD, path, flags)?)
 }

@@ -22,8 +22,10 @@
 //!
 //! A bind also shows the disks that are mounted below its source. Its record lists those that were
 //! mounted when a task started. A stick that the user mounts there while the tasks run therefore does
-//! not become part of the data. Each listed disk has a record of its own.
+//! not become part of the data. Each listed disk has a record of its own. A task waits for an unlisted
+//! disk that hides files, because earlier tasks have seen those files.
 
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -47,6 +49,7 @@ use crate::data::error::{DataError, IoContext};
 use crate::data::files::failed;
 use crate::data::tasks::{Mounts, Tasks};
 use crate::data::{fs_timeout, status};
+use crate::fs::detached_mount;
 
 const FILE: &str = "node/data-disks";
 const VERSION: u16 = 1;
@@ -72,6 +75,8 @@ struct Record {
 enum Occasion {
     /// The task will see the disks that are mounted below the path now.
     TaskStart,
+    /// The task follows the host's mounts below the path, so these may come and go.
+    FollowingTaskStart,
     Other,
 }
 
@@ -124,10 +129,14 @@ impl Disk {
 }
 
 impl Record {
+    fn real_path(&self) -> &Path {
+        Path::new(std::ffi::OsStr::from_bytes(&self.real_path))
+    }
+
     /// Why a task must not use `found`.
     fn mismatch(&self, found: &Found) -> Option<Mismatch> {
         let (old, new) = (&self.disk, &found.disk);
-        let is_covered = self.real_path == found.path.as_os_str().as_bytes()
+        let is_covered = self.real_path() == found.path
             && old.mount_point != new.mount_point
             && new.mount_point().starts_with(old.mount_point())
             && old.has_same_id(new) != Some(true);
@@ -176,7 +185,7 @@ impl Volumes {
 
     /// Checks only the disk that has the path itself.
     pub(in crate::data) fn check_outer_disk(&self, name: &DataName) -> Result<(), DataError> {
-        self.check_own_disk(name, Occasion::Other).map(drop)
+        self.check_own_disk(name, Occasion::FollowingTaskStart).map(drop)
     }
 
     fn check_disks(&self, name: &DataName, occasion: Occasion) -> Result<(), DataError> {
@@ -207,13 +216,16 @@ impl Volumes {
         if let Some(mismatch) = recorded.as_ref().and_then(|it| it.mismatch(&found)) {
             return Err(DataError::WrongData { name, mismatch });
         }
+        if occasion != Occasion::FollowingTaskStart
+            && let Some(record) = &recorded
+            && let Some(name) = self.covering_disks(record, &found)?.pop()
+        {
+            return Err(DataError::WrongData { name, mismatch: Mismatch::Covered });
+        }
         let mut inner_disks =
             recorded.as_ref().map(|it| it.inner_disks.clone()).unwrap_or_default();
         if recorded.is_none() || occasion == Occasion::TaskStart {
-            // skep itself mounts and unmounts the volumes with driver options.
-            let disks =
-                found.inner_disks.iter().filter(|it| !it.starts_with(&self.mounter.data_root));
-            inner_disks.extend(disks.map(|it| DataName::from_path(it)));
+            inner_disks.extend(self.inner_disks(&found));
         }
         let Found { path, mut disk, is_directory, is_persistent: true, .. } = found else {
             return Ok(recorded);
@@ -233,6 +245,26 @@ impl Volumes {
             );
         }
         Ok(Some(record))
+    }
+
+    /// The mount points below the data. skep itself mounts and unmounts the volumes with driver
+    /// options, so those do not count.
+    fn inner_disks<'a>(&'a self, found: &'a Found) -> impl Iterator<Item = DataName> + 'a {
+        let disks = found.inner_disks.iter().filter(|it| !it.starts_with(&self.mounter.data_root));
+        disks.map(|it| DataName::from_path(it))
+    }
+
+    /// The mount points below the data that `record` does not list, and that hide files.
+    fn covering_disks(&self, record: &Record, found: &Found) -> Result<Vec<DataName>, DataError> {
+        let mut covering = Vec::new();
+        for name in self.inner_disks(found).filter(|it| !record.inner_disks.contains(it)) {
+            let (path, description) = (self.location(&name), format!("the file system of {name}"));
+            if fs_timeout::run(&path.clone(), &name, &description, move || Ok(hides_files(&path)))?
+            {
+                covering.push(name);
+            }
+        }
+        Ok(covering)
     }
 
     /// Whether a task would wait for the recorded disk of this data. Records nothing.
@@ -280,6 +312,10 @@ impl Volumes {
                 changed.push((other, record, found));
             }
         }
+        let covered = self.find_covered_data(&records, &own)?;
+        for (_, mount_point) in &covered {
+            check_no_writer(mount_point, Mismatch::Covered, tasks)?;
+        }
         let mut accepted = Vec::new();
         for (other, record, found) in changed {
             if other.is_bind() && record.is_directory {
@@ -289,6 +325,16 @@ impl Volumes {
             }
             self.choose_disk(other, record.clone())?;
             accepted.push(other.clone());
+        }
+        for (data, mount_point) in covered {
+            self.edit_disks(|records| {
+                if let Some(record) = records.get_mut(data) {
+                    record.inner_disks.insert(mount_point.clone());
+                }
+            })?;
+            if !accepted.contains(&mount_point) {
+                accepted.push(mount_point);
+            }
         }
         if accepted.is_empty() {
             let cause = format!("the disk of {} has not changed on this node", name.describe());
@@ -300,6 +346,25 @@ impl Volumes {
             ));
         }
         Ok(accepted)
+    }
+
+    /// Pairs each disk at or below `path` with the recorded data in which it hides files.
+    fn find_covered_data<'a>(
+        &self,
+        records: &'a Records,
+        path: &DataName,
+    ) -> Result<Vec<(&'a DataName, DataName)>, DataError> {
+        let mut covered = Vec::new();
+        for (data, record) in records {
+            let real_path = DataName::from_path(record.real_path());
+            if !real_path.overlaps(path) && data != path {
+                continue;
+            }
+            let disks = self.covering_disks(record, &self.find_disk(data)?)?.into_iter();
+            let named = disks.filter(|disk| data == path || path.contains(disk));
+            covered.extend(named.map(|disk| (data, disk)));
+        }
+        Ok(covered)
     }
 
     /// Records that skep has put new files at the path, and thereby in the place of any disk below it.
@@ -391,6 +456,18 @@ impl Volumes {
         state_file::write(&path, Kind::DATA_DISKS, VERSION, &records)
             .map_err(|err| failed(&path, err))
     }
+}
+
+/// Whether the directory that the disk at `mount_point` covers has files. A directory that cannot be
+/// read counts as having some, so that the user decides.
+fn hides_files(mount_point: &Path) -> bool {
+    let (Some(parent), Some(name)) = (mount_point.parent(), mount_point.file_name()) else {
+        return false;
+    };
+    let has_files = detached_mount(parent).and_then(|mount| {
+        status::has_files(&Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())).join(name))
+    });
+    has_files.unwrap_or(true)
 }
 
 /// Fails if a running container has the former files of this data. Its later writes would be lost.

@@ -6,15 +6,11 @@
 
 use std::io::{self, IoSlice, Write};
 use std::net::Shutdown;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
 
-use nix::NixPath;
-use nix::errno::Errno;
-use nix::libc;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use skep_base::id::TaskId;
 use skep_base::probe_protocol::{ProbeRequest, VERSION};
@@ -23,11 +19,9 @@ use skep_os::{child, process};
 use super::request::Bundle;
 use super::run::{self, RunOutcome, StartSignal, Timeouts};
 use super::{CGROUP, OUTPUT_BYTES_MAX};
+use crate::fs::detached_mount;
 use crate::runtime::Runtime;
 use crate::runtime::error::{IoContext, RuntimeError};
-
-/// The flag of `open_tree` that creates a detached bind mount.
-const OPEN_TREE_CLONE: libc::c_int = 1;
 
 impl Runtime {
     /// Runs a probe in the container whose first process is `pid`.
@@ -94,18 +88,6 @@ impl Runtime {
         }
         Ok(pidfd)
     }
-}
-
-/// Creates a bind mount of `path` that belongs to no mount namespace.
-fn detached_mount(path: &Path) -> nix::Result<OwnedFd> {
-    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC;
-    // SAFETY: the kernel only reads the path, which outlives the call.
-    let fd = path.with_nix_path(|path| unsafe {
-        libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, path.as_ptr(), flags)
-    })?;
-    let fd = libc::c_int::try_from(Errno::result(fd)?).or(Err(Errno::EBADF))?;
-    // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
-    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// Sends the descriptors and the request. The daemon's descriptors are closed first, so the mount

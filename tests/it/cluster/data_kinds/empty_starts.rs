@@ -177,6 +177,35 @@ fn a_disk_that_covers_a_running_service_stops_its_export_and_its_next_start() {
 }
 
 #[test]
+fn a_new_disk_inside_a_bind_does_not_hide_its_files() {
+    let mut site = Site::new(2);
+    site.put(PI2, "~/files/photos/list", "newer\n");
+    site.run(
+        "service create -q --constraint node.hostname==pi2 --name media \
+         --mount type=bind,src=~/files,dst=/data plain",
+    );
+    let cover_and_restart = |site: &Site| {
+        site.mount_by_hand_at("first", "~/files/photos");
+        let export = site.fails("volume export -o ../files.tar ~/files");
+        assert!(export.contains("is hidden by a disk"), "{export}");
+        site.run("service update -d --force media");
+        site.wait_for_task_error("media", COVERED)
+    };
+    cover_and_restart(&site);
+    site.reboot(PI2);
+    site.wait_for_file("media", "/data/photos/list", "newer\n");
+
+    let accept = site.remedy(&cover_and_restart(&site), "volume accept-disk", "~/files/photos");
+    assert!(site.fails(&accept).contains("still writes"));
+    site.run("service scale media=0");
+    assert_eq!(site.run(&accept).out, site.expand("~/files/photos\n"));
+    site.run("service scale media=1");
+    assert_eq!(site.run("exec media ls /data/photos").out, "lost+found\n");
+    site.reboot(PI2);
+    site.wait_for_task_error("media", OTHER_DISK);
+}
+
+#[test]
 fn a_restore_refuses_a_full_mount_point_before_it_asks() {
     let site = Site::new(2);
     site.mount_by_hand("first");
