@@ -72,7 +72,7 @@ pub trait Files {
 ///   name a service that is in no active profile.
 /// - `depends_on` has no cycle.
 /// - Networks, volumes, secrets and configs that no active service uses are removed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Project {
     /// The absolute directory against which the relative paths in `root` resolve.
     pub directory: PathBuf,

@@ -44,21 +44,43 @@ pub(crate) fn check(
     is_trusted: bool,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    if options.env_files.is_empty()
-        && record.is_some_and(ProjectFiles::has_piped_env_file)
-        && !is_trusted
-    {
-        return Err(plain(format!(
-            "the last deploy of project {} read its variables from a pipe, but this command has no \
-             --env-file, so nothing was changed. Add that option.\n{DELIBERATE}",
-            name_of(project)
-        )));
+    if !is_trusted && let Some(record) = record {
+        check_unrecorded_variables(project, options, record)?;
     }
     let Some(loss) = find_loss(project, options, record, &ctx.client)? else { return Ok(()) };
     if is_trusted {
         return ctx.warn(&loss.cause());
     }
     Err(plain(loss.refusal(&ctx.client)))
+}
+
+/// Fails if the command lacks variables whose values neither the managers nor a backup have.
+///
+/// As in Compose, the user may set a shell variable for one deploy and omit it from the next. Only the
+/// first deploy after a restore must have them all, because it starts the saved version.
+fn check_unrecorded_variables(
+    project: &Project,
+    options: &LoadOptions,
+    record: &ProjectFiles,
+) -> Result<(), CliError> {
+    let name = name_of(project);
+    if options.env_files.is_empty() && record.has_piped_env_file() {
+        return Err(plain(format!(
+            "the last deploy of project {name} read its variables from a pipe, but this command has \
+             no --env-file, so nothing was changed. Add that option.\n{DELIBERATE}"
+        )));
+    }
+    let unset = record.shell_variables.iter().filter(|it| !project.environment.contains_key(*it));
+    let unset = Vec::from_iter(unset.map(String::as_str)).join(", ");
+    if !record.is_restored || unset.is_empty() {
+        return Ok(());
+    }
+    let cause = format!(
+        "before its backup, project {name} took {unset} from its shell. This command has no such \
+         variable, so nothing was changed"
+    );
+    let problem = Problem::new(cause).single_line().separated_by(". ");
+    Err(plain(problem.advise("Set each one in .env.").followed_by("\n", DELIBERATE.into())))
 }
 
 /// Replaces the error of a load if a lost file has caused it, so that the user learns the remedy.

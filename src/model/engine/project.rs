@@ -34,6 +34,8 @@ engine! {
             /// The files that did not fit into [`FILES_BYTES_MAX`].
             omitted_files: Vec<OmittedFile>,
             piped: Option<PipedInput>,
+            /// A restore has written these files, and no deploy has succeeded since.
+            is_restored: bool,
         }
     }
 
@@ -233,7 +235,7 @@ impl ProjectFiles {
     /// Whether it describes no deploy. Storing such a value deletes the project's record.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.files.is_empty() && self.piped.is_none()
+        self.files.is_empty() && self.piped.is_none() && !self.is_restored
     }
 
     #[must_use]
@@ -314,6 +316,7 @@ mod tests {
             failed_deploy,
             omitted_files: vec![OmittedFile { path: "/app/large.json".into(), checksum: 7 }],
             piped: Some(PipedInput { checksum: 9, has_compose_file: false, has_env_file: true }),
+            is_restored: true,
         };
         expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
             .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));

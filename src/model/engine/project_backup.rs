@@ -65,6 +65,11 @@ engine! {
             /// The read-only binds in the archive of the folder, relative to the folder. Release
             /// 0.9.0 wrote none.
             configuration: Vec<String>,
+            /// The names of the variables that the last deploy took from its shell. Release 0.10.0
+            /// wrote none.
+            shell_variables: Vec<String>,
+            /// The last deploy read an `--env-file` from a pipe. Release 0.10.0 did not record that.
+            has_piped_env_file: bool,
         }
     }
 
@@ -238,6 +243,14 @@ mod tests {
         manifest.data[0].is_linked_file = true;
         manifest.data[0].is_earlier_folder = true;
         expect_test::expect_file!["../../../tests/data/wire/project-backup-level-13.json"]
+            .assert_eq(&manifest.encode());
+    }
+
+    #[test]
+    fn the_fields_that_follow_release_0_10_have_a_golden_text() {
+        let manifest =
+            Manifest { shell_variables: vec!["KEY".into()], has_piped_env_file: true, ..sample() };
+        expect_test::expect_file!["../../../tests/data/wire/project-backup-level-14.json"]
             .assert_eq(&manifest.encode());
     }
 

@@ -108,6 +108,11 @@ fn write_all_files(
     mark_current(args, project, folder, ctx)?;
     let (command, directory) = (deploy_command(project), &project.directory);
     notes.push(format!("The project was deployed with '{command}' in {directory}."));
+    if !project.shell_variables.is_empty() {
+        let names = project.shell_variables.join(", ");
+        notes
+            .push(format!("WARNING: that deploy took {names} from its shell: set each one again."));
+    }
     if folder != Path::new(&project.directory) {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());
     }

@@ -85,6 +85,7 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         failed_deploy: None,
         omitted_files: Vec::new(),
         piped: piped_input(load),
+        is_restored: false,
     }
 }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::fixture::{PI1, Site};
 use super::project_commands::assert_has;
-use crate::node::CommandOutput;
+use crate::node::{CommandOutput, run_checked};
 
 const UP: &str = "compose up -d";
 const BACKUP: &str = "compose backup ../backup";
@@ -274,7 +274,40 @@ fn a_lost_env_file_stops_a_deploy_whose_compose_file_comes_from_a_pipe() {
     let backup = site.run(&format!("compose {}", piped.replace("up -d", "backup ../backup")));
     assert_has(&backup.err, &["values of KEY"]);
     site.run("compose down");
-    assert_has(&site.run("compose restore --force ../backup").out, &["'skep compose up -d'"]);
+    site.run("compose checkout --forget app");
+    let restored = site.run("compose restore --force ../backup").out;
+    assert_has(&restored, &["'skep compose --env-file FILE up -d'"]);
+    assert_has(&site.fails(UP), &["from a pipe, but this command has no --env-file"]);
+    site.run(&format!("compose {piped}"));
+    assert_password(&site, "piped");
+}
+
+#[test]
+fn a_restored_project_does_not_start_without_the_variables_of_its_shell() {
+    // The second file does not even load without its variables.
+    for (other, has_record) in [("${OTHER:-}", true), ("${OTHER:?}", false)] {
+        let site = Site::new(1);
+        let variables = format!("['KEY=${{KEY:-changeme}}', 'OTHER={other}']");
+        site.compose_file(&[format!("db: image: plain, environment: {variables}")]);
+        let node = site.node();
+        for line in [UP, BACKUP] {
+            let mut command = node.command(&node.program);
+            run_checked(command.args(line.split(' ')).env("KEY", "secret").env("OTHER", "1"));
+        }
+        site.run("compose down");
+        if !has_record {
+            site.run("compose checkout --forget app");
+        }
+        let restored = site.run("compose restore --force ../backup").out;
+        assert_has(&restored, &["Set KEY, OTHER in .env, and start it with 'skep compose up -d'"]);
+        site.put(PI1, "~/app/.env", "OTHER=1\n");
+        for line in [UP, "compose run --rm db true"] {
+            assert_has(&site.fails(line), &["took KEY from its shell", "nothing was changed"]);
+        }
+        site.put(PI1, "~/app/.env", "OTHER=1\nKEY=secret\n");
+        site.run(UP);
+        assert_password(&site, "secret");
+    }
 }
 
 #[test]

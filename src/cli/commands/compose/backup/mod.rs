@@ -20,6 +20,7 @@
 //! isolation        keeps a restored copy away from the original's networks, names and ports
 //! override_file    writes the Compose file with both kinds of changes
 //! restored_images  loads the images, and reports the missing ones
+//! restored_inputs  records what the first deploy after a restore must read
 //! ```
 //!
 //! **Invariant:** the previous backup stays whole until one rename has published the new manifest. A
@@ -41,6 +42,7 @@ mod owners;
 mod previous;
 mod restore;
 mod restored_images;
+mod restored_inputs;
 mod save;
 mod stop;
 mod targets;

@@ -7,8 +7,6 @@ use skep_archive::Privileged;
 use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_compose::project::Project;
-use skep_compose::stack::Defaults;
-use skep_compose::translate::translate;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::{Manifest, SavedData};
@@ -21,7 +19,7 @@ use super::overrides::Overrides;
 use super::owners::{Owners, copies, original_data};
 use super::restored_images::RestoredImages;
 use super::targets::{Import, NodeView, Redirect, Targets, real_name};
-use super::{failed, options, require_local, warn};
+use super::{failed, require_local, restored_inputs, warn};
 use crate::args::compose_data::Restore;
 use crate::client::project::ProjectClient;
 use crate::client::query::resolve_node;
@@ -30,10 +28,8 @@ use crate::commands::standby::ask;
 use crate::commands::volume_archive;
 use crate::context::Context;
 use crate::deploy::apply::bind_copy::BindCopy;
-use crate::deploy::apply::project_files;
 use crate::deploy::cluster::Cluster;
-use crate::deploy::input_files;
-use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::load::LoadOptions;
 use crate::deploy::revision;
 use crate::deploy::spec::stack_of;
 use crate::error::{CliError, plain};
@@ -126,37 +122,26 @@ pub(in crate::commands::compose) fn run(
         current_folder: directory.display().to_string(),
         ..<_>::default()
     })?;
-    record_restored_files(name, files, &manifest, &directory, ctx)?;
+    restored_inputs::record(name, files, &manifest, &directory, ctx)?;
     explain_backup(&manifest, ctx)?;
     images.check_available(&plan.command, ctx)?;
     explain_overrides(&targets, &plan, ctx)?;
-    ctx.print_line(&format!("Restored project {name}. Start it with '{} up -d'.", plan.command))
+    ctx.print_line(&format!("Restored project {name}. {}", start_advice(&manifest, &plan.command)))
 }
 
-/// Replaces the managers' record of the input files if the restored folder lacks one of them. The user
-/// has chosen the version of the backup, so `up` must not ask for a file of a later version.
-fn record_restored_files(
-    name: &str,
-    given: &LoadOptions,
-    manifest: &Manifest,
-    directory: &Path,
-    ctx: &mut Context,
-) -> Result<(), CliError> {
-    let Some(last_deploy) = project_files::fetch(name, &ctx.client)? else { return Ok(()) };
-    let mut load = LoadOptions::default();
-    options::apply(&mut load, &manifest.options, directory);
-    if given.name.is_some() {
-        load.name.clone_from(&given.name);
+/// How to start the restored project. `command` has its options.
+fn start_advice(manifest: &Manifest, command: &str) -> String {
+    if manifest.has_piped_env_file {
+        return format!(
+            "Start it with '{command} --env-file FILE up -d', where FILE has the variables that its \
+             last deploy read from a pipe."
+        );
     }
-    let (Some(file), _) = load_silently(&load)? else { return Ok(()) };
-    if name_of(&file) != Some(name)
-        || input_files::find_loss(&file, &load, Some(&last_deploy), &ctx.client)?.is_none()
-    {
-        return Ok(());
+    if manifest.shell_variables.is_empty() {
+        return format!("Start it with '{command} up -d'.");
     }
-    // The translation reads the files of the secrets and configs.
-    drop(translate(&file, &*load.host, Defaults::Compose));
-    project_files::store(name, &project_files::collect(&file, &load), ctx)
+    let names = manifest.shell_variables.join(", ");
+    format!("Set {} in .env, and start it with '{command} up -d'.", escape::single_line(&names))
 }
 
 /// Asks if there are any `questions`, and fails unless the user agrees.

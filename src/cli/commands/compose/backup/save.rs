@@ -260,6 +260,8 @@ impl Plan {
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
             differences: differences.iter().map(Problem::to_string).collect(),
+            has_piped_env_file: last_deploy.has_piped_env_file(),
+            shell_variables: last_deploy.shell_variables,
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
