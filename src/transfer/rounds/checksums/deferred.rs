@@ -137,6 +137,11 @@ impl Verification {
     }
 }
 
+/// Whether the file system at `path` changes a file's ctime with every write.
+pub fn is_possible_at(path: &Path) -> bool {
+    File::open(path).and_then(|file| stamp::is_reliable(&file)).unwrap_or(false)
+}
+
 /// Waits until a write would give the file another ctime.
 fn wait_for_later_ctime(file: &File, deadline: Instant) -> io::Result<()> {
     let status = Status::of(&fstat(file)?);

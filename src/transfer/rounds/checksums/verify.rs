@@ -149,8 +149,8 @@ impl Remaining {
         Verdict::of(compared.map(|flow| flow.is_break()))
     }
 
-    /// Verifies the blocks that no service has written since `watch` began. `None` if the watch cannot
-    /// tell which blocks those are.
+    /// Verifies the blocks that no service has written since `watch` began. Returns `None` if the watch
+    /// has missed writes.
     pub(super) fn verify_unwritten(
         &mut self,
         file: &File,

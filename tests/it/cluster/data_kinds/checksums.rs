@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use nix::libc;
@@ -14,7 +15,7 @@ use super::KINDS;
 use super::fixture::{PI1, PI2, Site};
 use super::project_commands::assert_has;
 use super::read_only::node_on_card;
-use crate::node::Node;
+use crate::node::{Node, run_checked};
 
 const BACKUP: &str = "compose backup ../backup";
 
@@ -133,6 +134,30 @@ fn a_slow_copy_starts_first_and_its_damage_raises_an_alarm_that_outlasts_the_dae
     site.run(&site.remedy(&alarm, "volume clear-alarm", "app_data"));
     assert_eq!(site.node_problems(), "");
     assert_has(&site.fails("volume clear-alarm app_data"), &["has no alarm on this node"]);
+}
+
+#[test]
+fn a_slow_copy_is_read_whole_on_a_file_system_that_may_not_report_writes() {
+    let on_overlay = Node::start_prepared(&[], |dir| {
+        let script = "mkdir -p lower upper work data/volumes && \
+            mount -t overlay -o lowerdir=lower,upperdir=$PWD/upper,workdir=work none data/volumes";
+        run_checked(Command::new("sh").args(["-c", script]).current_dir(dir));
+    });
+    let script = "for name in photo second first; do echo the original >$name; sleep 0.05; done";
+    let site = with_standby(Site::from_nodes(vec![on_overlay, Node::start()]), script);
+    site.shut_down(PI2);
+    damage(&site.copies(PI1, "photo")[0]);
+    let first = hold_back(&site.copies(PI1, "first")[0]);
+    site.begin_promotion("discard");
+    wait_until_opened(&site, &first);
+    // On ext4, the services would start after 10 s.
+    std::thread::sleep(Duration::from_millis(10_100));
+    drop(first);
+    site.node().wait("the promotion is refused", || {
+        let standbys = site.node().api("/skep/standbys").to_string();
+        standbys.contains("does not match its checksums").then_some(())
+    });
+    run_checked(Command::new("umount").arg("-l").arg(site.node().data_root().join("volumes")));
 }
 
 #[test]

@@ -18,7 +18,7 @@ use skep_model::restore_point::Reason;
 use skep_model::standby::NodeRequest;
 use skep_transfer::PassError;
 use skep_transfer::replica::Replica;
-use skep_transfer::rounds::checksums::Verification;
+use skep_transfer::rounds::checksums::{Verification, deferred};
 
 use self::background::BackgroundVerifier;
 use super::Standbys;
@@ -89,7 +89,11 @@ impl Standbys {
             _ => false,
         };
         self.verifications.forget(&request.name);
-        let deadline = Instant::now() + if is_switchover { SWITCHOVER_WAIT_MAX } else { WAIT_MAX };
+        let deadline = if is_switchover {
+            Some(Instant::now() + SWITCHOVER_WAIT_MAX)
+        } else {
+            self.verification_deadline(replica)
+        };
         let Some(mut verification) = replica.verification() else {
             log::warn!(
                 "the standby copy of {:?} has no checksums yet, so its content is not verified",
@@ -97,7 +101,7 @@ impl Standbys {
             );
             return Ok(());
         };
-        verification.run(&replica.tree(&members(replica)), Some(deadline))?;
+        verification.run(&replica.tree(&members(replica)), deadline)?;
         // If the holder is alive, the comparison finds the damage too, and the copy is then Behind.
         replica
             .require_undamaged(&verification)
@@ -105,6 +109,16 @@ impl Standbys {
         let checked = Progress::Checked { rest: verification, is_switchover };
         self.verifications.progress.lock().insert(request.name.clone(), checked);
         Ok(())
+    }
+
+    /// `None` if the whole copy has to be read now. That is so if a member will be on a file system on
+    /// which `background` could not distinguish damage from a service's write.
+    fn verification_deadline(&self, replica: &Replica) -> Option<Instant> {
+        let can_defer = |name: &DataName| {
+            let destination = self.volumes.location(name);
+            destination.ancestors().find(|path| path.exists()).is_some_and(deferred::is_possible_at)
+        };
+        members(replica).iter().all(can_defer).then(|| Instant::now() + WAIT_MAX)
     }
 
     /// Lets [`Self::verify_content`] pass in this phase. Marks the damaged members, so that they do
