@@ -4,7 +4,7 @@ use skep_daemon::engine::Engine;
 use skep_logic::view::View;
 use skep_model::data_name::DataName;
 use skep_model::service::{MountKind, ServiceSpec};
-use skep_model::standby::{NodeAction, explain_detached};
+use skep_model::standby::explain_detached;
 
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
@@ -15,15 +15,17 @@ pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
     Ok(Reply::json(&engine.volume_data()?.detached_copies()))
 }
 
-/// `POST /skep/detached-copies?name=NAME` promotes a copy, or with `discard` deletes it.
+/// `POST /skep/detached-copies?name=NAME` promotes a copy, or with `discard` deletes it. A
+/// promotion takes `allowDamaged` and `history`, as that of a standby does.
 pub(super) fn change(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let name = DataName::new(request.query.text("name"));
-    let action = match ["discard", "allowDamaged"].map(|it| request.query.flag(it)) {
-        [true, _] => NodeAction::Discard,
-        [false, true] => NodeAction::AcceptDamage,
-        [false, false] => NodeAction::Publish,
-    };
-    engine.volume_data()?.change_detached(&name, action)?;
+    if request.query.flag("discard") {
+        engine.volume_data()?.remove_detached(&name)?;
+    } else {
+        let history = super::standby::history_policy(engine, request)?.unwrap_or_default();
+        let allows_damage = request.query.flag("allowDamaged");
+        engine.volume_data()?.promote_detached(&name, allows_damage, history)?;
+    }
     Ok(Reply::json(&name))
 }
 
@@ -39,7 +41,7 @@ pub(super) fn check_new_service(
             && let name = &DataName::new(name)
             && view.nodes.iter().all(|(node, _)| node.volume(name).is_none())
             && let Ok(data) = engine.volume_data()
-            && data.detached_copies().iter().any(|it| it.data.contains(name))
+            && data.detached_copies().iter().any(|it| !it.is_promoted && it.data.contains(name))
         {
             return Err(ApiError::new(409, explain_detached(name, "this node")));
         }

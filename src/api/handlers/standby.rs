@@ -169,7 +169,7 @@ pub(super) fn promote(
 }
 
 /// `None` if the request names no policy.
-fn history_policy(
+pub(super) fn history_policy(
     engine: &dyn Engine,
     request: &ApiRequest<'_>,
 ) -> Result<Option<HistoryPolicy>, ApiError> {
@@ -368,8 +368,10 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     // Without its holder, no round can repair what has made a promotion fail.
     let has_failed = !record.error.is_empty() && status.last_round.is_none() && !status.can_copy;
     let cannot_publish = has_failed || !status.destination_problem.is_empty();
+    // The leader knows of a mismatch before it has committed the new state.
+    let is_damaged = status.problem_kind == FailureKind::ContentMismatch;
     let state = match record.state() {
-        StandbyState::Current if node_removed || is_node_down || cannot_publish => {
+        StandbyState::Current if node_removed || is_node_down || cannot_publish || is_damaged => {
             StandbyState::Behind
         }
         state => state,

@@ -25,7 +25,7 @@ use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::local_volume::{Volume, VolumeUsage};
 use skep_model::problem::Problem;
 use skep_model::restore_point::Point;
-use skep_model::standby::NodeAction;
+use skep_model::standby_history::HistoryPolicy;
 
 use super::membership::Membership;
 use crate::error::RequestError;
@@ -139,7 +139,8 @@ impl<'a> VolumeData<'a> {
         measure: bool,
         with_version: bool,
     ) -> Result<DataStatus, HostError> {
-        let detached = self.detached_copies().into_iter().flat_map(|it| it.data).collect();
+        let copies = self.detached_copies().into_iter().filter(|copy| !copy.is_promoted);
+        let detached = copies.flat_map(|copy| copy.data).collect();
         Ok(DataStatus { detached, ..self.store.status(name, measure, with_version)? })
     }
 
@@ -152,11 +153,20 @@ impl<'a> VolumeData<'a> {
         self.store.standbys().detached_copies()
     }
 
-    pub fn change_detached(self, name: &DataName, action: NodeAction) -> Result<(), HostError> {
+    pub fn promote_detached(
+        self,
+        name: &DataName,
+        allows_damage: bool,
+        history: HistoryPolicy,
+    ) -> Result<(), HostError> {
         self.store
             .standbys()
-            .change_detached(name, action, self.runtime)
+            .promote_detached(name, allows_damage, history, self.runtime)
             .map_err(|error| conflict(error.problem()))
+    }
+
+    pub fn remove_detached(self, name: &DataName) -> Result<(), HostError> {
+        self.store.standbys().remove_detached(name).map_err(|error| conflict(error.problem()))
     }
 
     /// Ends the alarm about damaged files in a promoted standby copy.

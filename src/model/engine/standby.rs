@@ -121,6 +121,10 @@ engine! {
             /// Of the newest restore point.
             time: String,
         }
+        omit {
+            /// The copy was promoted, and only its restore points remain.
+            is_promoted: bool,
+        }
     }
 
     /// An item of `GET /skep/restore-points`.

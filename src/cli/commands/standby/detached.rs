@@ -1,5 +1,6 @@
 //! Lists, promotes and removes the copies that nodes have from an earlier swarm.
 
+use skep_base::escape;
 use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::standby::{DetachedCopy, Standby};
@@ -7,7 +8,10 @@ use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
+use skep_model::problem::{Problem, argument};
+use skep_model::standby_history::HistoryPolicy;
 
+use super::history_loss::{can_keep_history, describe_history};
 use super::{ask, fetch, names};
 use crate::args::standby::Promote;
 use crate::client::{Client, encode};
@@ -24,8 +28,10 @@ const PROMOTE_TIMEOUT_SECS: u64 = 24 * 3_600;
 
 pub(super) struct Detached {
     client: Client,
-    standby: Standby,
+    pub(super) standby: Standby,
     time: String,
+    /// Only its restore points remain.
+    is_promoted: bool,
 }
 
 /// The cluster's standbys, followed by the detached copies.
@@ -53,7 +59,7 @@ pub(super) fn find(
         let choices = Vec::from_iter(found.iter().map(|it| super::summary(&it.standby))).join(", ");
         return Err(plain(format!("name a node with a standby of {}: {choices}", name.describe())));
     }
-    Ok(found.into_iter().min_by_key(|it| it.standby.age))
+    Ok(found.into_iter().min_by_key(|it| (it.is_promoted, it.standby.age)))
 }
 
 fn with_hint(error: CliError) -> CliError {
@@ -79,8 +85,13 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
     {
         let client = client.on_node(&node.id);
         let copies = client.get_within::<Vec<DetachedCopy>>(PATH, LIST_TIMEOUT_SECS);
-        for DetachedCopy { name, data, time } in copies.unwrap_or_default() {
+        for DetachedCopy { name, data, time, is_promoted } in copies.unwrap_or_default() {
             let micros = age::parse_micros(&time).map(|it| age::now_micros().saturating_sub(it));
+            let problem = if is_promoted {
+                "it has only the restore points of a promoted copy: remove it to free their space"
+            } else {
+                "it is from an earlier swarm: promote or remove it"
+            };
             let standby = Standby {
                 name,
                 data,
@@ -88,10 +99,10 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
                 node_name: node.description.hostname.clone(),
                 state: StandbyState::Detached,
                 age: micros.and_then(|it| u64::try_from(it).ok()?.checked_mul(1_000)),
-                problem: "it is from an earlier swarm: promote or remove it".to_owned(),
+                problem: problem.to_owned(),
                 ..Standby::default()
             };
-            all.push(Detached { client: client.clone(), standby, time });
+            all.push(Detached { client: client.clone(), standby, time, is_promoted });
         }
     }
     Ok(all)
@@ -101,9 +112,23 @@ impl Detached {
     pub(super) fn promote(&self, args: &Promote, ctx: &mut Context) -> Result<(), CliError> {
         let ClusterVolumeList { volumes, binds, .. } = ctx.client.get("/skep/volumes")?;
         let (standby, host) = (&self.standby, &self.standby.node_name);
-        let effect = "It takes the place of any files there, which are kept as NAME.replaced-DATE-N. \
-                      Its restore points are deleted.";
-        self.change(effect, args.force, &format!("allowDamaged={}", args.allow_damaged), ctx)?;
+        if self.is_promoted {
+            let cause = format!("the copy of {} on {host} is already promoted", names(standby));
+            return Err(plain(cause));
+        }
+        let can_keep = can_keep_history(&ctx.client)?;
+        let effect = format!(
+            "It takes the place of any files there, which are kept as NAME.replaced-DATE-N.\n{}",
+            describe_history(can_keep)
+        );
+        let history = match (can_keep, args.allow_history_loss) {
+            (false, _) => "",
+            (true, true) => HistoryPolicy::Prefer.as_str(),
+            (true, false) => HistoryPolicy::Require.as_str(),
+        };
+        let query = format!("allowDamaged={}&history={history}", args.allow_damaged);
+        self.change(&effect, args.force, &query, ctx)?;
+        self.report_history(ctx)?;
         report_replaced_edits(&standby.data, &standby.node_id, host, ctx)?;
         for claimed in
             volumes.iter().chain(&binds).filter(|it| it.claimed && standby.covers(&it.name))
@@ -117,13 +142,28 @@ impl Detached {
         ctx.print_error(&format!("The data is now on {host}. Deploy its services."))
     }
 
+    /// Says whether the promotion has kept the restore points.
+    fn report_history(&self, ctx: &mut Context) -> Result<(), CliError> {
+        let Standby { name, node_name, .. } = &self.standby;
+        let copies: Vec<DetachedCopy> = self.client.get(PATH)?;
+        if !copies.iter().any(|copy| copy.is_promoted && copy.name == *name) {
+            let cause = format!("the restore points of {} were deleted", names(&self.standby));
+            return ctx.warn(&Problem::new(cause));
+        }
+        let arguments = format!("--node {} {}", argument(node_name), name.argument());
+        ctx.print_error(&escape::single_line(&format!(
+            "The restore points stay on {node_name}, with a second copy of the data. Once you no \
+             longer need them, run 'skep volume standby rm {arguments}'."
+        )))
+    }
+
     pub(super) fn remove(&self, force: bool, ctx: &mut Context) -> Result<(), CliError> {
-        self.change(
-            "WARNING! This deletes it, and it may be the only copy.",
-            force,
-            "discard=1",
-            ctx,
-        )
+        let effect = if self.is_promoted {
+            "This deletes its restore points. The promoted data stays."
+        } else {
+            "WARNING! This deletes it, and it may be the only copy."
+        };
+        self.change(effect, force, "discard=1", ctx)
     }
 
     fn change(

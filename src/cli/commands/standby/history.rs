@@ -9,7 +9,7 @@ use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::{Problem, argument};
 use skep_model::restore_point::Reason;
 
-use super::{PATH, ask, fetch, find, names, node_id, normalize, services, watch};
+use super::{PATH, ask, detached, fetch, find, names, node_id, normalize, services, watch};
 use crate::args::standby::{History, Restore};
 use crate::client::{Client, encode};
 use crate::commands::service::logs::parse_time;
@@ -56,7 +56,11 @@ impl Points {
                         .is_ok_and(|points| !points.is_empty())
             };
             let standby = find_history(client, name, node)
-                .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))?;
+                .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))
+                .or_else(|error| match detached::find(client, name, node) {
+                    Ok(Some(copy)) => Ok(copy.standby),
+                    Ok(None) | Err(_) => Err(error),
+                })?;
             let (node_id, node_name) = standby.history_node();
             (client.on_node(node_id), node_name.to_owned())
         };

@@ -49,7 +49,7 @@ impl Standbys {
         }
     }
 
-    fn keep_history(
+    pub(super) fn keep_history(
         &self,
         request: &NodeRequest,
         mut replica: Replica,

@@ -246,7 +246,7 @@ impl Standbys {
         result
     }
 
-    /// The newest copy that has the name in its history.
+    /// The newest copy that has the name in its history. Those of an earlier swarm count last.
     fn find_history(&self, name: &DataName) -> Option<FoundHistory> {
         let has_name = |replica: &Replica| {
             replica.state.points.iter().flat_map(|point| &point.data).any(|member| member == name)
@@ -257,7 +257,7 @@ impl Standbys {
         });
         histories
             .filter(|it| it.history.is_complete() && has_name(&it.history))
-            .max_by_key(|it| it.history.state.id)
+            .max_by_key(|it| (it.history.state.node == self.volumes.node_id(), it.history.state.id))
     }
 
     /// Refuses a deposed leader's round while the files are a mixture of two states.

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use super::KINDS;
 use super::fixture::{PI1, PI2, PI3, Site};
+use super::project_commands::assert_has;
+use crate::cluster::address;
 use crate::crash_recovery::power_cut;
 use crate::node::{Node, run_checked};
 
@@ -101,6 +103,34 @@ fn site_with_small_standby(options: &str) -> (Site, String) {
     let root = site.cluster.nodes[PI3].data_root();
     run_checked(Command::new("sh").args(["-c", script, "sh"]).arg(root));
     (site, time)
+}
+
+#[test]
+fn a_detached_copy_keeps_its_restore_points_or_needs_the_flag() {
+    for has_room in [true, false] {
+        let (mut site, time) = site_with_small_standby("");
+        if has_room {
+            fs::remove_file(site.cluster.nodes[PI3].data_root().join("filler")).unwrap();
+        }
+        power_cut(&mut site.cluster.nodes[PI1]);
+        site.manager = PI3;
+        site.run("leave");
+        site.run(&format!("init --advertise-addr {}", address(PI3)));
+        let list = || site.run("volume standby ls --format {{.State}}:{{.Problem}}").out;
+        if has_room {
+            let promoted = site.run("volume promote -f app_data").err;
+            assert_has(&list(), &["Detached:", "only the restore points"]);
+            assert_eq!(site.rescue(&time, "rescued", PI3), "precious\n");
+            site.fails("volume promote -f app_data");
+            site.run(&site.remedy(&promoted, "volume standby rm", "app_data"));
+        } else {
+            assert_has(&site.fails("volume promote -f app_data"), &["--allow-history-loss"]);
+            let promoted = site.run("volume promote -f --allow-history-loss app_data").err;
+            assert_has(&promoted, &["the restore points of app_data were deleted"]);
+        }
+        assert_eq!(list(), "");
+        assert!(site.path(PI3, "app_data").join("large").exists());
+    }
 }
 
 #[test]

@@ -291,7 +291,8 @@ fn a_new_cluster_lists_the_copies_and_starts_nothing_empty() {
     let (refusal, [deleted, kept @ ..]) = (site.fails("compose up -d"), &KINDS);
     site.run(&site.remedy(&refusal, "volume standby rm", deleted.name));
     kept.iter().for_each(|kind| _ = site.run(&site.remedy(&refusal, "volume promote", kind.name)));
-    assert_eq!(states(), "");
+    // Only their restore points remain.
+    assert_eq!(states(), "Detached\n".repeat(kept.len()));
     site.run("compose up -d");
     site.run(&format!("compose exec -T {} test ! -e /data/rows", deleted.service));
     for kind in kept {
