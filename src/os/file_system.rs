@@ -75,6 +75,16 @@ pub fn disks_below(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(disks_in_table(path, &std::fs::read(MOUNTINFO)?))
 }
 
+/// Whether the disk at `mount_point` hides another one with the same mount point.
+///
+/// # Errors
+/// When the kernel's mount table cannot be read.
+pub fn is_stacked(mount_point: &Path) -> io::Result<bool> {
+    let mountinfo = std::fs::read(MOUNTINFO)?;
+    let mounts = mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse);
+    Ok(mounts.filter(|mount| mount.point == mount_point && mount.stores_data()).count() > 1)
+}
+
 fn disks_in_table(path: &Path, mountinfo: &[u8]) -> Vec<PathBuf> {
     let mounts = mountinfo.split(|byte| *byte == b'\n').filter_map(Mount::parse);
     let below = mounts.filter(|mount| mount.point != path && mount.point.starts_with(path));

@@ -139,10 +139,8 @@ fn find_free_space(path: &Path) -> Option<FreeSpace> {
     Some(FreeSpace { device, bytes: disk.f_bavail.saturating_mul(disk.f_frsize) })
 }
 
-/// Whether a directory has any entry that is no placeholder.
-pub(super) fn has_files(directory: &Path) -> std::io::Result<bool> {
-    let mut entries = fs::read_dir(directory)?.flatten();
-    Ok(entries.any(|entry| PLACEHOLDERS.iter().all(|it| entry.file_name() != *it)))
+pub(super) fn is_placeholder(entry: &fs::DirEntry) -> bool {
+    PLACEHOLDERS.iter().any(|name| entry.file_name() == *name)
 }
 
 pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, DataError> {
@@ -161,7 +159,10 @@ pub(super) fn inspect(path: &Path, measure: bool) -> Result<DataStatus, DataErro
         return Ok(DataStatus { is_network, kind, file_system, ..<_>::default() });
     };
     let (kind, has_content) = match metadata.file_type() {
-        kind if kind.is_dir() => (KIND_DIRECTORY, has_files(path).context("read", path)?),
+        kind if kind.is_dir() => {
+            let mut entries = fs::read_dir(path).context("read", path)?.flatten();
+            (KIND_DIRECTORY, entries.any(|entry| !is_placeholder(&entry)))
+        }
         kind if kind.is_file() => (KIND_FILE, true),
         kind if kind.is_socket() || kind.is_fifo() => (KIND_SOCKET, false),
         _ => (KIND_DEVICE, false),

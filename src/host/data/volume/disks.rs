@@ -2,8 +2,8 @@
 //! a missing disk. This also protects disks that `/etc/fstab` does not list.
 //!
 //! The records are in `node/data-disks` in the data root, which older releases ignore. They cover
-//! all bind sources that may hold data, with or without a claim. They also cover the device of a
-//! volume with `o=bind`, and a volume that is on another mount than the data root.
+//! all bind sources that may hold data, with or without a claim. They also cover named volumes, and the
+//! device of a volume with `o=bind`.
 //!
 //! A record has the mount point and the ID of the file system. Nothing is written to the disk
 //! itself, so read-only disks and exFAT work too. A file system in memory gets no record, because it
@@ -81,7 +81,10 @@ enum Occasion {
 }
 
 /// A mounted file system.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+///
+/// The default value stands for the data root's mount in the record of a volume. That disk has the
+/// records too, so it cannot be missing, and the user may move it as a whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Disk {
     /// The bytes of the path, which need not be UTF-8.
     mount_point: Vec<u8>,
@@ -95,6 +98,8 @@ struct Found {
     /// The path without symbolic links.
     path: PathBuf,
     disk: Disk,
+    /// The disk hides another one with the same mount point.
+    is_stacked: bool,
     has_files: bool,
     is_directory: bool,
     /// The path is a directory or a regular file, and its file system outlasts a reboot.
@@ -136,11 +141,12 @@ impl Record {
     /// Why a task must not use `found`.
     fn mismatch(&self, found: &Found) -> Option<Mismatch> {
         let (old, new) = (&self.disk, &found.disk);
-        let is_covered = self.real_path() == found.path
-            && old.mount_point != new.mount_point
-            && new.mount_point().starts_with(old.mount_point())
-            && old.has_same_id(new) != Some(true);
-        if is_covered {
+        let is_covered = if old.mount_point == new.mount_point {
+            found.is_stacked && old.has_same_id(new) == Some(false)
+        } else {
+            new.mount_point().starts_with(old.mount_point()) && old.has_same_id(new) != Some(true)
+        };
+        if is_covered && self.real_path() == found.path {
             return Some(Mismatch::Covered);
         }
         old.is_replaced_by(found).then_some(Mismatch::OtherDisk)
@@ -157,6 +163,8 @@ impl Found {
         let resolved = resolve(path);
         Ok(Self {
             inner_disks: file_system::disks_below(&resolved).context("list the mounts in", path)?,
+            is_stacked: file_system::is_stacked(&file_system.mount_point)
+                .context("list the mounts of", path)?,
             path: resolved,
             has_files: status.has_content,
             is_directory,
@@ -204,9 +212,6 @@ impl Volumes {
     ) -> Result<Option<Record>, DataError> {
         let Some(name) = self.record_name(name) else { return Ok(None) };
         let recorded = self.read_disks()?.remove(&name);
-        if recorded.is_none() && !name.is_bind() && self.is_beside_data_root(&name) {
-            return Ok(None);
-        }
         let found = match self.find_disk(&name) {
             Ok(found) => found,
             // An NFS server may refuse root a directory that the task's user can read.
@@ -248,9 +253,12 @@ impl Volumes {
     }
 
     /// The mount points below the data. skep itself mounts and unmounts the volumes with driver
-    /// options, so those do not count.
+    /// options, so those do not count for a bind that contains the data root.
     fn inner_disks<'a>(&'a self, found: &'a Found) -> impl Iterator<Item = DataName> + 'a {
-        let disks = found.inner_disks.iter().filter(|it| !it.starts_with(&self.mounter.data_root));
+        let data_root = &self.mounter.data_root;
+        let is_volume = found.path.starts_with(&self.root) && found.path != self.root;
+        let disks =
+            found.inner_disks.iter().filter(move |it| is_volume || !it.starts_with(data_root));
         disks.map(|it| DataName::from_path(it))
     }
 
@@ -275,9 +283,11 @@ impl Volumes {
         })
     }
 
-    /// Records the disks of this data. The start of a task reports any error that occurs here.
+    /// Records the disks of the data that has no record yet. The start of a task reports any error
+    /// that occurs here.
     pub(crate) fn record_disks(&self, names: &[DataName]) {
-        for name in names {
+        let records = self.read_disks().unwrap_or_default();
+        for name in names.iter().filter(|name| !records.contains_key(*name)) {
             log_err_chain!(debug, self.check_recorded_disk(name));
         }
     }
@@ -313,8 +323,9 @@ impl Volumes {
             }
         }
         let covered = self.find_covered_data(&records, &own)?;
-        for (_, mount_point) in &covered {
-            check_no_writer(mount_point, Mismatch::Covered, tasks)?;
+        for (data, mount_point) in &covered {
+            let hidden = if data.is_bind() { mount_point } else { data };
+            check_no_writer(hidden, Mismatch::Covered, tasks)?;
         }
         let mut accepted = Vec::new();
         for (other, record, found) in changed {
@@ -410,16 +421,18 @@ impl Volumes {
         may_hold_data(path.as_str()).then_some(path)
     }
 
-    /// Whether a volume is on the same mount as the records, and so cannot be missing without them.
-    fn is_beside_data_root(&self, name: &DataName) -> bool {
-        let mount_point = |path: &Path| FileSystem::of(path).ok().map(|it| it.mount_point);
-        mount_point(&self.data_dir(name)) == mount_point(&self.mounter.data_root)
-    }
-
     fn find_disk(&self, name: &DataName) -> Result<Found, DataError> {
         let path = self.location(name);
         let description = format!("the file system of {name}");
-        fs_timeout::run(&path.clone(), name, &description, move || Found::at(&path))
+        let mut found =
+            fs_timeout::run(&path.clone(), name, &description, move || Found::at(&path))?;
+        if !name.is_bind()
+            && FileSystem::of(&self.mounter.data_root)
+                .is_ok_and(|root| root.mount_point == found.disk.mount_point())
+        {
+            found.disk = Disk::default();
+        }
+        Ok(found)
     }
 
     fn store_disk(&self, name: &DataName, record: Record) -> Result<(), DataError> {
@@ -465,9 +478,27 @@ fn hides_files(mount_point: &Path) -> bool {
         return false;
     };
     let has_files = detached_mount(parent).and_then(|mount| {
-        status::has_files(&Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())).join(name))
+        has_any_file(Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())).join(name))
     });
     has_files.unwrap_or(true)
+}
+
+/// Whether the tree has anything but directories and placeholders.
+fn has_any_file(root: PathBuf) -> std::io::Result<bool> {
+    let mut directories = vec![root];
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(directory)? {
+            let entry = entry?;
+            if status::is_placeholder(&entry) {
+                continue;
+            }
+            if !entry.file_type()?.is_dir() {
+                return Ok(true);
+            }
+            directories.push(entry.path());
+        }
+    }
+    Ok(false)
 }
 
 /// Fails if a running container has the former files of this data. Its later writes would be lost.
@@ -484,7 +515,7 @@ fn check_no_writer(
     };
     let Some(task) = writer else { return Ok(()) };
     let cause = format!(
-        "task {task} still writes to the former files of {}, so nothing was changed",
+        "task {task} may still write to the former files of {}, so nothing was changed",
         name.describe()
     );
     Err(DataError::Volume(
@@ -515,6 +546,9 @@ mod tests {
             ("not mounted", &ssd, card.clone(), "/ssd", true, true),
             ("not mounted, without IDs", &disk("/ssd", ""), disk("/", ""), "/ssd/db", true, true),
             ("swapped", &ssd, disk("/ssd", "b"), "/ssd/db", true, false),
+            ("stacked", &ssd, disk("/ssd", "b"), "/ssd/db", true, true),
+            ("a moved data root", &Disk::default(), Disk::default(), "/new/db", false, false),
+            ("a disk over a volume", &Disk::default(), disk("/ssd/db", "a"), "/ssd/db", true, true),
             ("a link leads elsewhere now", &ssd, card.clone(), "/home/db", true, false),
             ("a new disk hides the data", &card, ssd.clone(), "/ssd/db", true, true),
             ("a new link leads to a new disk", &card, ssd.clone(), "/ssd/moved", true, false),
@@ -528,6 +562,7 @@ mod tests {
                     .mismatch(&Found {
                         path: path.into(),
                         disk: current.clone(),
+                        is_stacked: case == "stacked",
                         has_files,
                         is_directory: true,
                         is_persistent: true,

@@ -8,7 +8,7 @@ use super::fixture::{PI1, PI2, PI3, Site};
 use super::read_only::node_on_card;
 use crate::cluster::task_nodes;
 use crate::crash_recovery::power_cut;
-use crate::node::{Node, run_checked};
+use crate::node::{Node, remedies, run_checked};
 use crate::service::task_pid;
 
 const OTHER_DISK: &str = "is no longer on the disk that held it on pi2";
@@ -27,7 +27,9 @@ impl Site {
             File::create(&image).unwrap().set_len(32 << 20).unwrap();
             run_checked(Command::new("mkfs.ext4").arg("-qF").arg(&image));
         }
-        fs::create_dir_all(self.path(PI2, mount_point)).unwrap();
+        if mount_point.starts_with('~') {
+            fs::create_dir_all(self.path(PI2, mount_point)).unwrap();
+        }
         let mut mount = Command::new("nsenter");
         mount.args(["--mount", "--target", &node.daemon_pid().to_string(), "mount", "-o", "loop"]);
         run_checked(mount.arg(image).arg(self.expand(mount_point)));
@@ -169,7 +171,7 @@ fn a_disk_that_covers_a_running_service_stops_its_export_and_its_next_start() {
     let export = site.fails("volume export -o ../ssd.tar ~/ssd");
     assert!(export.contains("is hidden by a disk"), "{export}");
     let refusal = site.fails("volume accept-disk --node pi2 ~/");
-    assert!(refusal.contains("still writes to the former files"), "{refusal}");
+    assert!(refusal.contains("may still write to the former files"), "{refusal}");
     site.run("service update -d --force db");
     site.wait_for_task_error("db", COVERED);
     site.reboot(PI2);
@@ -184,6 +186,13 @@ fn a_new_disk_inside_a_bind_does_not_hide_its_files() {
         "service create -q --constraint node.hostname==pi2 --name media \
          --mount type=bind,src=~/files,dst=/data plain",
     );
+    // This disk hides only empty directories.
+    fs::create_dir_all(site.path(PI2, "~/files/usb/empty")).unwrap();
+    site.mount_by_hand_at("stick", "~/files/usb");
+    site.run("volume export -o ../files.tar ~/files");
+    site.reboot(PI2);
+    site.wait_for_file("media", "/data/photos/list", "newer\n");
+
     let cover_and_restart = |site: &Site| {
         site.mount_by_hand_at("first", "~/files/photos");
         let export = site.fails("volume export -o ../files.tar ~/files");
@@ -196,13 +205,39 @@ fn a_new_disk_inside_a_bind_does_not_hide_its_files() {
     site.wait_for_file("media", "/data/photos/list", "newer\n");
 
     let accept = site.remedy(&cover_and_restart(&site), "volume accept-disk", "~/files/photos");
-    assert!(site.fails(&accept).contains("still writes"));
+    assert!(site.fails(&accept).contains("may still write"));
     site.run("service scale media=0");
     assert_eq!(site.run(&accept).out, site.expand("~/files/photos\n"));
     site.run("service scale media=1");
     assert_eq!(site.run("exec media ls /data/photos").out, "lost+found\n");
     site.reboot(PI2);
     site.wait_for_task_error("media", OTHER_DISK);
+}
+
+#[test]
+fn a_disk_does_not_hide_another_disk_or_the_files_of_a_volume() {
+    let site = Site::new(2);
+    site.mount_by_hand("first");
+    let volume = |name: &str| site.path(PI2, name).display().to_string();
+    for (service, mount, mount_point) in [
+        ("stacked", "type=bind,src=~/ssd", "~/ssd".to_owned()),
+        ("whole", "src=whole", volume("whole")),
+        ("part", "src=part", volume("part") + "/base"),
+    ] {
+        site.run(&format!(
+            "service create -q --constraint node.hostname==pi2 --name {service} \
+             --mount {mount},dst=/data plain"
+        ));
+        site.run(&format!("exec {service} sh -c 'mkdir /data/base; echo row >/data/base/rows'"));
+        site.mount_by_hand_at(service, &mount_point);
+        site.run(&format!("service update -d --force {service}"));
+        let errors = site.wait_for_task_error(service, COVERED);
+        let accept = remedies(&errors).find(|it| it.starts_with("volume accept-disk")).unwrap();
+        site.run(&format!("service scale {service}=0"));
+        site.run(accept);
+        site.run(&format!("service scale {service}=1"));
+        site.run(&format!("exec {service} test ! -e /data/base/rows"));
+    }
 }
 
 #[test]
@@ -248,7 +283,7 @@ fn a_returning_disk_does_not_hide_restored_files() {
         let errors = site.wait_for_task_error("media", COVERED);
         // The update keeps the old task until the new one is prepared.
         let accept = site.remedy(&errors, "volume accept-disk", hidden);
-        assert!(site.fails(&accept).contains("still writes"));
+        assert!(site.fails(&accept).contains("may still write"));
         site.run("service scale media=0");
         site.run(&accept);
         site.run("service scale media=1");
