@@ -20,7 +20,7 @@ pub(super) fn list(engine: &dyn Engine) -> Result<Reply, ApiError> {
 pub(super) fn change(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
     let name = DataName::new(request.query.text("name"));
     if request.query.flag("discard") {
-        engine.volume_data()?.remove_detached(&name)?;
+        engine.volume_data()?.remove_detached(&name, request.query.text("copy"))?;
     } else {
         let history = super::standby::history_policy(engine, request)?.unwrap_or_default();
         let allows_damage = request.query.flag("allowDamaged");

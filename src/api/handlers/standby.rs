@@ -96,7 +96,7 @@ fn age_of_newest_point(engine: &dyn Engine, view: &View, record: &Standby) -> Op
         .first()
         .filter(|_| is_ready && record.copied.freshness != Freshness::Incomplete)?;
     let points = if view.node == Some(record.node) {
-        local_points(engine, name).ok()
+        local_points(engine, name, "").ok()
     } else {
         engine.peers().restore_points(record.node, name).ok()
     };
@@ -234,11 +234,15 @@ pub(super) fn clear_alarm(
 
 /// `GET /skep/restore-points?name=NAME`.
 pub(super) fn points(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    Ok(Reply::json(&local_points(engine, &request.query.text("name").into())?))
+    Ok(Reply::json(&local_points(
+        engine,
+        &request.query.text("name").into(),
+        request.query.text("copy"),
+    )?))
 }
 
 /// `POST /skep/restore-points?name=NAME&point=NUMBER&into=VOLUME`. Responds when the volume exists.
-/// `allowDamaged` accepts a damaged copy.
+/// `allowDamaged` accepts a damaged copy. Here and in the list, `copy` is the ID of a detached copy.
 pub(super) fn restore_into(
     engine: &dyn Engine,
     request: &ApiRequest<'_>,
@@ -246,6 +250,7 @@ pub(super) fn restore_into(
     let [name, into] = ["name", "into"].map(|key| DataName::new(request.query.text(key)));
     engine.volume_data()?.restore_into(
         &name,
+        request.query.text("copy"),
         number("point", request.query.text("point"))?,
         &into,
         request.query.flag("allowDamaged"),
@@ -254,8 +259,12 @@ pub(super) fn restore_into(
     Ok(Reply::json_with(201, &into))
 }
 
-fn local_points(engine: &dyn Engine, name: &DataName) -> Result<Vec<json::RestorePoint>, ApiError> {
-    let points = engine.volume_data()?.restore_points(name).into_iter();
+fn local_points(
+    engine: &dyn Engine,
+    name: &DataName,
+    copy: &str,
+) -> Result<Vec<json::RestorePoint>, ApiError> {
+    let points = engine.volume_data()?.restore_points(name, copy).into_iter();
     Ok(points
         .map(|it| json::RestorePoint {
             number: it.number,

@@ -80,6 +80,9 @@ pub struct Ls {
 #[derive(Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "rm", note = "VOLUME|PATH")]
 pub struct Rm {
+    /// delete the oldest Detached copy, even if the data has a standby
+    #[argh(switch)]
+    pub detached: bool,
     /// do not prompt for confirmation
     #[argh(switch, short = 'f')]
     pub force: bool,

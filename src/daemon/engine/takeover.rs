@@ -65,7 +65,7 @@ impl Backups<'_> {
             let standbys = self.0.data_store().standbys();
             let shutdown = promotion.data.iter().find_map(|it| standbys.holder_shutdown(it));
             promotion.shutdown_time = shutdown.map(|it| it.to_string()).unwrap_or_default();
-            let points = promotion.data.iter().flat_map(|it| standbys.restore_points(it));
+            let points = promotion.data.iter().flat_map(|it| standbys.restore_points(it, ""));
             promotion.time = points.last().map(|it| it.time.to_string()).unwrap_or_default();
         }
         Ok(plan)

@@ -165,8 +165,8 @@ impl<'a> VolumeData<'a> {
             .map_err(|error| conflict(error.problem()))
     }
 
-    pub fn remove_detached(self, name: &DataName) -> Result<(), HostError> {
-        self.store.standbys().remove_detached(name).map_err(|error| conflict(error.problem()))
+    pub fn remove_detached(self, name: &DataName, id: &str) -> Result<(), HostError> {
+        self.store.standbys().remove_detached(name, id).map_err(|error| conflict(error.problem()))
     }
 
     /// Ends the alarm about damaged files in a promoted standby copy.
@@ -182,20 +182,21 @@ impl<'a> VolumeData<'a> {
         Ok(self.store.moves().remove_staging_copy(name)?)
     }
 
-    pub fn restore_points(self, name: &DataName) -> Vec<Point> {
-        self.store.standbys().restore_points(name)
+    pub fn restore_points(self, name: &DataName, copy: &str) -> Vec<Point> {
+        self.store.standbys().restore_points(name, copy)
     }
 
     pub fn restore_into(
         self,
         name: &DataName,
+        copy: &str,
         point: u64,
         new: &DataName,
         allows_damage: bool,
     ) -> Result<(), HostError> {
         self.store
             .standbys()
-            .restore_into(name, point, new, allows_damage)
+            .restore_into(name, copy, point, new, allows_damage)
             .map_err(|error| conflict(error.problem()))
     }
 

@@ -122,6 +122,8 @@ engine! {
             time: String,
         }
         omit {
+            /// Selects it among the node's copies with this name. Release 0.10.0 has only one, and no ID.
+            id: String = "ID",
             /// The copy was promoted, and only its restore points remain.
             is_promoted: bool,
         }

@@ -27,8 +27,10 @@ const LIST_TIMEOUT_SECS: u64 = 3;
 const PROMOTE_TIMEOUT_SECS: u64 = 24 * 3_600;
 
 pub(super) struct Detached {
-    client: Client,
+    /// Of its node.
+    pub(super) client: Client,
     pub(super) standby: Standby,
+    pub(super) id: String,
     time: String,
     /// Only its restore points remain.
     is_promoted: bool,
@@ -46,20 +48,54 @@ pub(super) fn find(
     name: &DataName,
     node: Option<&str>,
 ) -> Result<Option<Detached>, CliError> {
-    let is_meant = |standby: &Standby| {
-        standby.covers(name)
-            && node.is_none_or(|node| node == standby.node_id || node == standby.node_name)
-    };
-    if fetch(client).map_err(with_hint)?.iter().any(is_meant) {
+    if fetch(client).map_err(with_hint)?.iter().any(|it| is_meant(it, name, node)) {
         return Ok(None);
     }
+    let found = on_one_node(client, name, node)?;
+    Ok(found.into_iter().min_by_key(|it| (it.is_promoted, it.standby.age)))
+}
+
+/// The oldest detached copy of this data, whether or not the data has a standby.
+pub(super) fn oldest(
+    client: &Client,
+    name: &DataName,
+    node: Option<&str>,
+) -> Result<Detached, CliError> {
+    let oldest = on_one_node(client, name, node)?.into_iter().max_by_key(|it| it.standby.age);
+    oldest.ok_or_else(|| {
+        let problem = Problem::new(format!("{} has no detached copy there", name.describe()));
+        plain(problem.about(name).run("see", "skep volume standby ls"))
+    })
+}
+
+/// The detached copies of this data, on the named node or on all.
+pub(super) fn matching(
+    client: &Client,
+    name: &DataName,
+    node: Option<&str>,
+) -> Result<Vec<Detached>, CliError> {
     let mut found = list(client)?;
-    found.retain(|it| is_meant(&it.standby));
+    found.retain(|it| is_meant(&it.standby, name, node));
+    Ok(found)
+}
+
+fn is_meant(standby: &Standby, name: &DataName, node: Option<&str>) -> bool {
+    standby.covers(name)
+        && node.is_none_or(|node| node == standby.node_id || node == standby.node_name)
+}
+
+/// As [`matching`], but fails if the user has to choose a node.
+fn on_one_node(
+    client: &Client,
+    name: &DataName,
+    node: Option<&str>,
+) -> Result<Vec<Detached>, CliError> {
+    let found = matching(client, name, node)?;
     if found.iter().any(|it| it.standby.node_id != found[0].standby.node_id) {
         let choices = Vec::from_iter(found.iter().map(|it| super::summary(&it.standby))).join(", ");
         return Err(plain(format!("name a node with a standby of {}: {choices}", name.describe())));
     }
-    Ok(found.into_iter().min_by_key(|it| (it.is_promoted, it.standby.age)))
+    Ok(found)
 }
 
 fn with_hint(error: CliError) -> CliError {
@@ -85,10 +121,10 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
     {
         let client = client.on_node(&node.id);
         let copies = client.get_within::<Vec<DetachedCopy>>(PATH, LIST_TIMEOUT_SECS);
-        for DetachedCopy { name, data, time, is_promoted } in copies.unwrap_or_default() {
+        for DetachedCopy { name, data, time, id, is_promoted } in copies.unwrap_or_default() {
             let micros = age::parse_micros(&time).map(|it| age::now_micros().saturating_sub(it));
             let problem = if is_promoted {
-                "it has only the restore points of a promoted copy: remove it to free their space"
+                "it has only the restore points of a promoted copy: standby rm --detached deletes them"
             } else {
                 "it is from an earlier swarm: promote or remove it"
             };
@@ -102,7 +138,7 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
                 problem: problem.to_owned(),
                 ..Standby::default()
             };
-            all.push(Detached { client: client.clone(), standby, time, is_promoted });
+            all.push(Detached { client: client.clone(), standby, id, time, is_promoted });
         }
     }
     Ok(all)
@@ -146,11 +182,14 @@ impl Detached {
     fn report_history(&self, ctx: &mut Context) -> Result<(), CliError> {
         let Standby { name, node_name, .. } = &self.standby;
         let copies: Vec<DetachedCopy> = self.client.get(PATH)?;
-        if !copies.iter().any(|copy| copy.is_promoted && copy.name == *name) {
+        if !copies
+            .iter()
+            .any(|copy| copy.is_promoted && copy.name == *name && copy.time == self.time)
+        {
             let cause = format!("the restore points of {} were deleted", names(&self.standby));
             return ctx.warn(&Problem::new(cause));
         }
-        let arguments = format!("--node {} {}", argument(node_name), name.argument());
+        let arguments = format!("--detached --node {} {}", argument(node_name), name.argument());
         ctx.print_error(&escape::single_line(&format!(
             "The restore points stay on {node_name}, with a second copy of the data. Once you no \
              longer need them, run 'skep volume standby rm {arguments}'."
@@ -163,7 +202,7 @@ impl Detached {
         } else {
             "WARNING! This deletes it, and it may be the only copy."
         };
-        self.change(effect, force, "discard=1", ctx)
+        self.change(effect, force, &format!("discard=1&copy={}", encode(&self.id)), ctx)
     }
 
     fn change(

@@ -34,15 +34,77 @@ const LISTING: Listing<'_> = Listing {
 struct Points {
     client: Client,
     node: String,
-    name: DataName,
     path: String,
     /// Oldest first, and never empty.
     all: Vec<RestorePoint>,
+    /// They belong to a copy from an earlier swarm, and to no standby.
+    is_detached: bool,
+}
+
+/// The restore points of the standby, and those of detached copies.
+struct Timeline {
+    name: DataName,
+    /// Never empty.
+    sources: Vec<Points>,
+}
+
+impl Timeline {
+    fn fetch(client: &Client, name: &DataName, node: Option<&str>) -> Result<Self, CliError> {
+        let mut sources = Vec::new();
+        // `--node self` works without a manager, and so cannot list the nodes.
+        if node != Some("self") {
+            for copy in detached::matching(client, name, node).unwrap_or_default() {
+                let path = format!("{}&copy={}", points_path(name), encode(&copy.id));
+                let all: Vec<RestorePoint> = copy.client.get(&path)?;
+                let (client, node) = (copy.client, copy.standby.node_name);
+                sources.push(Points { client, node, path, all, is_detached: true });
+            }
+            sources.retain(|source| !source.all.is_empty());
+        }
+        match Points::fetch(client, name, node) {
+            // Until its first round, a standby's node lists a detached copy's points as its own.
+            Ok(own) if sources.iter().any(|other| other.all == own.all) => {}
+            Ok(own) => sources.push(own),
+            Err(error) if sources.is_empty() => return Err(error),
+            Err(_) => {}
+        }
+        Ok(Self { name: name.clone(), sources })
+    }
+
+    /// Oldest first.
+    fn points(&self) -> Vec<(&Points, &RestorePoint)> {
+        let all =
+            self.sources.iter().flat_map(|source| source.all.iter().map(move |it| (source, it)));
+        let mut all = Vec::from_iter(all);
+        all.sort_by_key(|(_, point)| age::parse_micros(&point.time));
+        all
+    }
+
+    fn at(&self, time: Option<&str>) -> Result<(&Points, &RestorePoint), CliError> {
+        // The time of a point is rounded up to a second, so an age counts from the same instant.
+        let now = age::now() + 1;
+        let seconds = time.map(|it| parse_time("at", it, now, age::local_zone)).transpose()?;
+        let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
+        let all = self.points();
+        let found = all.iter().rfind(|(_, point)| {
+            age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
+        });
+        found.copied().ok_or_else(|| {
+            plain(
+                Problem::new(format!("the oldest restore point is of {}", local_time(all[0].1)))
+                    .run("see", format!("skep volume history {}", self.name.argument())),
+            )
+        })
+    }
+}
+
+fn points_path(name: &DataName) -> String {
+    format!("/skep/restore-points?name={}", encode(name.as_str()))
 }
 
 impl Points {
     fn fetch(client: &Client, name: &DataName, node: Option<&str>) -> Result<Self, CliError> {
-        let path = format!("/skep/restore-points?name={}", encode(name.as_str()));
+        let path = points_path(name);
         let (client, node) = if node == Some("self") {
             (client.clone(), "this node".to_owned())
         } else {
@@ -56,11 +118,7 @@ impl Points {
                         .is_ok_and(|points| !points.is_empty())
             };
             let standby = find_history(client, name, node)
-                .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))
-                .or_else(|error| match detached::find(client, name, node) {
-                    Ok(Some(copy)) => Ok(copy.standby),
-                    Ok(None) | Err(_) => Err(error),
-                })?;
+                .or_else(|error| fetch(client)?.into_iter().find(has_points).ok_or(error))?;
             let (node_id, node_name) = standby.history_node();
             (client.on_node(node_id), node_name.to_owned())
         };
@@ -72,26 +130,7 @@ impl Points {
                     .run("see", "skep volume standby ls"),
             ));
         }
-        Ok(Self { client, node, name: name.clone(), path, all })
-    }
-
-    fn at(&self, time: Option<&str>) -> Result<&RestorePoint, CliError> {
-        // The time of a point is rounded up to a second, so an age counts from the same instant.
-        let now = age::now() + 1;
-        let seconds = time.map(|it| parse_time("at", it, now, age::local_zone)).transpose()?;
-        let limit = seconds.and_then(|it| it.split('.').next()?.parse().ok()).unwrap_or(i64::MAX);
-        let found = self.all.iter().rfind(|point| {
-            age::parse_micros(&point.time).is_some_and(|micros| micros / 1_000_000 <= limit)
-        });
-        found.ok_or_else(|| {
-            plain(
-                Problem::new(format!(
-                    "the oldest restore point is of {}",
-                    local_time(&self.all[0])
-                ))
-                .run("see", format!("skep volume history {}", self.name.argument())),
-            )
-        })
+        Ok(Self { client, node, path, all, is_detached: false })
     }
 }
 
@@ -112,7 +151,7 @@ fn find_history(client: &Client, name: &DataName, node: Option<&str>) -> Result<
 }
 
 pub(in crate::commands) fn list(args: &History, ctx: &mut Context) -> Result<(), CliError> {
-    let points = Points::fetch(&ctx.client, &normalize(&args.volume), args.node.as_deref())?;
+    let timeline = Timeline::fetch(&ctx.client, &normalize(&args.volume), args.node.as_deref())?;
     let to_row = |it: &RestorePoint| {
         row([
             ("Time", local_time(it)),
@@ -121,7 +160,7 @@ pub(in crate::commands) fn list(args: &History, ctx: &mut Context) -> Result<(),
             ("Reason", it.reason.clone()),
         ])
     };
-    let rows: Vec<Row> = points.all.iter().rev().map(to_row).collect();
+    let rows: Vec<Row> = timeline.points().into_iter().rev().map(|(_, it)| to_row(it)).collect();
     ctx.print(&LISTING.text(&rows, args.format.as_deref(), args.quiet)?)
 }
 
@@ -136,17 +175,21 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     if args.allow_damaged && args.into.is_none() {
         return Err(plain("--allow-damaged needs --into"));
     }
-    let points = Points::fetch(&ctx.client, &name, node)?;
-    let point = points.at(args.at.as_deref())?;
+    let timeline = Timeline::fetch(&ctx.client, &name, node)?;
+    let (points, point) = timeline.at(args.at.as_deref())?;
     let (number, time) = (point.number, local_time(point));
     if let Some(new) = &args.into {
-        return copy_into_new_volume(&points, point, new, args, ctx);
+        return copy_into_new_volume(points, point, new, args, ctx);
     }
-    let standby = find_history(&ctx.client, &name, node)?;
     let remedy = Problem::default().mention(
         "copy the restore point into a new volume with",
         format!("skep volume restore --at TIME --into NEW {}", name.argument()),
     );
+    if points.is_detached {
+        let cause = format!("the restore point of {time} is from an earlier swarm: ");
+        return Err(plain(remedy.prefixed(cause)));
+    }
+    let standby = find_history(&ctx.client, &name, node)?;
     check_can_restart(&ctx.client, [standby.holder_id.as_str()], remedy)?;
     let mut reverted = Vec::new();
     for member in &standby.data {

@@ -295,6 +295,9 @@ fn send_add(client: &Client, request: &StandbyRequest) -> Result<(), CliError> {
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {
     let name = normalize(&args.volume);
+    if args.detached {
+        return detached::oldest(&ctx.client, &name, args.node.as_deref())?.remove(args.force, ctx);
+    }
     if let Some(copy) = detached::find(&ctx.client, &name, args.node.as_deref())? {
         return copy.remove(args.force, ctx);
     }

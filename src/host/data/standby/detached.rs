@@ -22,10 +22,11 @@ use crate::data::tasks::Tasks;
 impl Standbys {
     pub fn detached_copies(&self) -> Vec<DetachedCopy> {
         let describe = |replica: Replica| {
-            let (is_promoted, state) = (!has_files(&replica), replica.state);
+            let (id, is_promoted) = (copy_id(&replica), !has_files(&replica));
+            let state = replica.state;
             let time = state.points.last()?.time.to_string();
             let data = state.members.keys().cloned().collect();
-            Some(DetachedCopy { name: state.name, data, time, is_promoted })
+            Some(DetachedCopy { name: state.name, data, time, id, is_promoted })
         };
         self.detached_replicas().filter_map(describe).collect()
     }
@@ -43,9 +44,9 @@ impl Standbys {
         })
     }
 
-    /// Deletes a detached copy, or else the restore points that the promotion of one has kept.
-    pub fn remove_detached(&self, name: &DataName) -> Result<(), PassError> {
-        let named = self.detached_replicas().filter(|it| it.state.name == *name);
+    /// Deletes the detached copy with this ID. An empty ID selects by the name alone.
+    pub fn remove_detached(&self, name: &DataName, id: &str) -> Result<(), PassError> {
+        let named = self.detached_replicas().filter(|it| it.state.name == *name && has_id(it, id));
         let Replica { directory, .. } = named.max_by_key(has_files).ok_or_else(|| missing(name))?;
         let subject = turn_name(&directory);
         let _turn = self.volumes.transfers.wait_for_turn(&subject)?;
@@ -124,6 +125,15 @@ impl Standbys {
             )),
         }
     }
+}
+
+fn copy_id(replica: &Replica) -> String {
+    replica.directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Every copy matches an empty ID.
+pub(super) fn has_id(replica: &Replica, id: &str) -> bool {
+    id.is_empty() || copy_id(replica) == id
 }
 
 /// Whether no promotion has finished taking the copy's files.

@@ -20,7 +20,7 @@ use skep_transfer::rounds::undo::{SegmentWriter, is_intact, read_segment};
 use skep_transfer::rounds::{self, Applier, Discard, RootFilter, Sink, Tree, links};
 use skep_transfer::{Channel, Message, PassError, Space};
 
-use super::{Standbys, reserve, turn_name};
+use super::{Standbys, detached, reserve, turn_name};
 use crate::data::bind::locate;
 use crate::data::bind::publish::create_user_dir;
 use crate::data::error::{DataError, IoContext};
@@ -168,23 +168,25 @@ impl Standbys {
         Ok(path)
     }
 
-    /// The restore points that this node has of a volume or bind source, oldest first.
-    pub fn restore_points(&self, name: &DataName) -> Vec<Point> {
+    /// The restore points that this node has of a volume or bind source, oldest first. `copy` is the
+    /// ID of a detached copy, or empty.
+    pub fn restore_points(&self, name: &DataName, copy: &str) -> Vec<Point> {
         let mut points =
-            self.find_history(name).map(|it| it.history.state.points).unwrap_or_default();
+            self.find_history(name, copy).map(|it| it.history.state.points).unwrap_or_default();
         points.retain(|point| point.data.iter().any(|member| member == name));
         points
     }
 
     /// When the holder of `name` shut down, if this node's copy has all its writes up to then.
     pub fn holder_shutdown(&self, name: &DataName) -> Option<Wall> {
-        self.find_history(name)?.history.holder_shutdown()
+        self.find_history(name, "")?.history.holder_shutdown()
     }
 
     /// Creates the volume `new` from a restore point of `name`. Needs no manager.
     pub fn restore_into(
         &self,
         name: &DataName,
+        copy: &str,
         number: u64,
         new: &DataName,
         allows_damage: bool,
@@ -197,7 +199,7 @@ impl Standbys {
             Err(_) => Ok(()),
         };
         check_new()?;
-        let FoundHistory { directory, .. } = self.find_history(name).ok_or_else(|| {
+        let FoundHistory { directory, .. } = self.find_history(name, copy).ok_or_else(|| {
             PassError::Failed(
                 Problem::new(format!("this node has no standby copy of {}", name.describe()))
                     .about(name),
@@ -247,14 +249,15 @@ impl Standbys {
     }
 
     /// The newest copy that has the name in its history. Those of an earlier swarm count last.
-    fn find_history(&self, name: &DataName) -> Option<FoundHistory> {
+    fn find_history(&self, name: &DataName, copy: &str) -> Option<FoundHistory> {
         let has_name = |replica: &Replica| {
             replica.state.points.iter().flat_map(|point| &point.data).any(|member| member == name)
         };
-        let histories = self.replicas().filter_map(|replica| {
-            let directory = replica.directory.clone();
-            Some(FoundHistory { directory, history: replica.into_history().ok()? })
-        });
+        let histories =
+            self.replicas().filter(|it| detached::has_id(it, copy)).filter_map(|replica| {
+                let directory = replica.directory.clone();
+                Some(FoundHistory { directory, history: replica.into_history().ok()? })
+            });
         histories
             .filter(|it| it.history.is_complete() && has_name(&it.history))
             .max_by_key(|it| (it.history.state.node == self.volumes.node_id(), it.history.state.id))

@@ -105,32 +105,52 @@ fn site_with_small_standby(options: &str) -> (Site, String) {
     (site, time)
 }
 
+/// The manager is lost, and pi3 starts a new cluster with its copy. Also returns the oldest point.
+fn site_with_detached_copy() -> (Site, String) {
+    let (mut site, time) = site_with_small_standby("");
+    power_cut(&mut site.cluster.nodes[PI1]);
+    site.manager = PI3;
+    site.run("leave");
+    site.run(&format!("init --advertise-addr {}", address(PI3)));
+    (site, time)
+}
+
 #[test]
-fn a_detached_copy_keeps_its_restore_points_or_needs_the_flag() {
-    for has_room in [true, false] {
-        let (mut site, time) = site_with_small_standby("");
-        if has_room {
-            fs::remove_file(site.cluster.nodes[PI3].data_root().join("filler")).unwrap();
-        }
-        power_cut(&mut site.cluster.nodes[PI1]);
-        site.manager = PI3;
-        site.run("leave");
-        site.run(&format!("init --advertise-addr {}", address(PI3)));
-        let list = || site.run("volume standby ls --format {{.State}}:{{.Problem}}").out;
-        if has_room {
-            let promoted = site.run("volume promote -f app_data").err;
-            assert_has(&list(), &["Detached:", "only the restore points"]);
-            assert_eq!(site.rescue(&time, "rescued", PI3), "precious\n");
-            site.fails("volume promote -f app_data");
-            site.run(&site.remedy(&promoted, "volume standby rm", "app_data"));
-        } else {
-            assert_has(&site.fails("volume promote -f app_data"), &["--allow-history-loss"]);
-            let promoted = site.run("volume promote -f --allow-history-loss app_data").err;
-            assert_has(&promoted, &["the restore points of app_data were deleted"]);
-        }
-        assert_eq!(list(), "");
-        assert!(site.path(PI3, "app_data").join("large").exists());
-    }
+fn a_detached_copy_keeps_its_restore_points_beside_a_new_standby() {
+    let (mut site, time) = site_with_detached_copy();
+    fs::remove_file(site.cluster.nodes[PI3].data_root().join("filler")).unwrap();
+    let promoted = site.run("volume promote -f app_data").err;
+    let list = site.run("volume standby ls --format {{.State}}:{{.Problem}}").out;
+    assert_has(&list, &["Detached:", "only the restore points"]);
+    assert_eq!(site.rescue(&time, "rescued", PI3), "precious\n");
+    site.fails("volume promote -f app_data");
+    assert_has(&site.fails(&format!("volume restore -f --at {time} app_data")), &["--into"]);
+
+    // After a switchover, pi3 has the new standby and the detached restore points.
+    site.compose_file(&[SERVICE]);
+    site.run("compose up -d");
+    let token = site.run("join-token -q worker").out;
+    site.manager = PI2;
+    site.run("leave");
+    site.run("volume rm -f app_data");
+    site.run(&format!("join --token {} {}", token.trim(), address(PI3)));
+    site.manager = PI3;
+    site.cluster.wait_state(PI3, PI2, "ready");
+    site.run(&format!("volume standby add {FAST} app_data"));
+    site.run("volume promote -f app_data");
+    assert_eq!(site.rescue(&time, "again", PI3), "precious\n");
+    site.run(&site.remedy(&promoted, "volume standby rm", "app_data"));
+    site.wait_for_standby_on(PI3);
+}
+
+#[test]
+fn a_detached_copy_without_room_for_its_restore_points_needs_the_flag() {
+    let (site, _) = site_with_detached_copy();
+    assert_has(&site.fails("volume promote -f app_data"), &["--allow-history-loss"]);
+    let promoted = site.run("volume promote -f --allow-history-loss app_data").err;
+    assert_has(&promoted, &["the restore points of app_data were deleted"]);
+    assert_eq!(site.run("volume standby ls --format {{.State}}").out, "");
+    assert!(site.path(PI3, "app_data").join("large").exists());
 }
 
 #[test]
