@@ -78,6 +78,8 @@ pub struct Project {
     pub directory: PathBuf,
     /// The variables for interpolation: the process's environment over `.env`.
     pub environment: BTreeMap<String, String>,
+    /// The names of the variables to which the files refer, including those that are not set.
+    pub used_variables: BTreeSet<String>,
     /// The names of the variables that the files take from the process's environment, except those
     /// to which `.env` gives the same value.
     pub process_variables: BTreeSet<String>,

@@ -24,6 +24,7 @@ use skep_model::problem::{Problem, argument};
 
 use super::apply::{failed_deploy, project_files};
 use super::load::{HostFiles, LoadOptions, load_silently};
+use super::unsaved_variables;
 use crate::HOST_VARIABLE;
 use crate::client::Client;
 use crate::context::Context;
@@ -44,43 +45,28 @@ pub(crate) fn check(
     is_trusted: bool,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    if !is_trusted && let Some(record) = record {
-        check_unrecorded_variables(project, options, record)?;
+    match (find_loss(project, options, record, &ctx.client)?, record) {
+        (Some(loss), _) if is_trusted => ctx.warn(&loss.cause()),
+        (Some(loss), _) => Err(plain(loss.refusal(&ctx.client))),
+        (None, Some(record)) if !is_trusted => check_unsaved_variables(project, record),
+        (None, _) => Ok(()),
     }
-    let Some(loss) = find_loss(project, options, record, &ctx.client)? else { return Ok(()) };
-    if is_trusted {
-        return ctx.warn(&loss.cause());
-    }
-    Err(plain(loss.refusal(&ctx.client)))
 }
 
-/// Fails if the command lacks variables whose values neither the managers nor a backup have.
-///
-/// As in Compose, the user may set a shell variable for one deploy and omit it from the next. Only the
-/// first deploy after a restore must have them all, because it starts the saved version.
-fn check_unrecorded_variables(
-    project: &Project,
-    options: &LoadOptions,
-    record: &ProjectFiles,
-) -> Result<(), CliError> {
-    let name = name_of(project);
-    if options.env_files.is_empty() && record.has_piped_env_file() {
-        return Err(plain(format!(
-            "the last deploy of project {name} read its variables from a pipe, but this command has \
-             no --env-file, so nothing was changed. Add that option.\n{DELIBERATE}"
-        )));
-    }
-    let unset = record.shell_variables.iter().filter(|it| !project.environment.contains_key(*it));
-    let unset = Vec::from_iter(unset.map(String::as_str)).join(", ");
-    if !record.is_restored || unset.is_empty() {
+/// Fails if the command does not supply a variable that [`unsaved_variables`] requires.
+fn check_unsaved_variables(project: &Project, record: &ProjectFiles) -> Result<(), CliError> {
+    let missing = unsaved_variables::missing(record, project).join(", ");
+    if missing.is_empty() {
         return Ok(());
     }
     let cause = format!(
-        "before its backup, project {name} took {unset} from its shell. This command has no such \
-         variable, so nothing was changed"
+        "project {} last took {missing} from a shell or a pipe. This command has no value or only a \
+         placeholder, so nothing was changed",
+        name_of(project)
     );
-    let problem = Problem::new(cause).single_line().separated_by(". ");
-    Err(plain(problem.advise("Set each one in .env.").followed_by("\n", DELIBERATE.into())))
+    let remedy = "Supply each value in the same way, or put it into the project's env file.";
+    let problem = Problem::new(cause).single_line().separated_by(". ").advise(remedy);
+    Err(plain(problem.followed_by("\n", DELIBERATE.into())))
 }
 
 /// Replaces the error of a load if a lost file has caused it, so that the user learns the remedy.
@@ -123,13 +109,16 @@ pub(crate) fn find_loss(
     folder.find_loss(record.map(|record| (name_of(project), record)), client)
 }
 
-/// Adds the recorded files of the services that a deploy does not select, because these services may
+/// Adds the recorded inputs of the services that a deploy does not select, because these services may
 /// still run. A file that is lost keeps its recorded content.
 pub(crate) fn keep_unread_files(
     files: &mut ProjectFiles,
     record: &ProjectFiles,
     project: &Project,
 ) {
+    if !project.skipped.is_empty() {
+        unsaved_variables::keep(files, record);
+    }
     let unread_files = unread_files(project);
     for recorded in &record.files {
         let paths = local_paths(&recorded.path, record, &project.directory);

@@ -61,6 +61,30 @@ pub(crate) struct LoadOptions {
     pub host: Rc<HostFiles>,
 }
 
+impl LoadOptions {
+    /// Whether the load has read the file that an option names from standard input or another pipe.
+    pub(crate) fn is_piped(&self, name: &str) -> bool {
+        let path = clean(&std::path::absolute(name).unwrap_or_default());
+        name == STANDARD_INPUT
+            || self.host.piped.borrow().get(&path).is_some_and(|it| !it.is_empty())
+    }
+
+    pub(crate) fn has_piped_env_file(&self) -> bool {
+        self.env_files.iter().any(|name| self.is_piped(name))
+    }
+
+    /// For a second load that sees only what a backup has: no shell variables, and no pipes.
+    pub(crate) fn with_saved_input_only(&self) -> Self {
+        let empty_pipes =
+            self.host.piped.borrow().keys().map(|it| (it.clone(), Vec::new())).collect();
+        let host = Rc::new(self.host.for_reload(empty_pipes));
+        // Without any `--env-file`, the load reads `.env` instead.
+        let env_files =
+            self.env_files.iter().filter(|name| !self.is_piped(name)).cloned().collect();
+        Self { skip_shell_variables: true, env_files, host, ..self.clone() }
+    }
+}
+
 /// The file system of this machine.
 #[derive(Debug, Default)]
 pub(crate) struct HostFiles {
@@ -169,6 +193,16 @@ pub(crate) fn use_names_of(project: &Project) {
 pub(crate) fn load_silently(
     options: &LoadOptions,
 ) -> Result<(Option<Project>, Diagnostics), CliError> {
+    Ok(loader::load(&loader_options(options)?, &*options.host))
+}
+
+/// The variables that the project's regular env files set, without those of the shell and of pipes.
+pub(crate) fn variables_in_files(options: &LoadOptions) -> BTreeMap<String, String> {
+    let options = options.with_saved_input_only();
+    loader_options(&options).map(|it| loader::variables(&it, &*options.host)).unwrap_or_default()
+}
+
+fn loader_options(options: &LoadOptions) -> Result<loader::Options, CliError> {
     let files = options.files.clone();
     let standard_input = match files.iter().filter(|file| *file == STANDARD_INPUT).count() {
         0 => None,
@@ -189,8 +223,7 @@ pub(crate) fn load_silently(
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| !(options.skip_shell_variables && is_shell_variable(name)))
         .collect();
-    let host = &*options.host;
-    let options = loader::Options {
+    Ok(loader::Options {
         project_directory: options
             .project_directory
             .as_ref()
@@ -209,8 +242,7 @@ pub(crate) fn load_silently(
         need: options.need,
         needs_all_variables: options.needs_all_variables,
         is_from_flags: options.document.is_some(),
-    };
-    Ok(loader::load(&options, host))
+    })
 }
 
 /// Prints the warnings to standard error, and returns the errors as one.

@@ -37,6 +37,7 @@ pub(crate) mod restored_copy;
 pub(crate) mod revision;
 pub(crate) mod select;
 pub(crate) mod spec;
+pub(crate) mod unsaved_variables;
 pub(crate) mod wait;
 
 use skep_compose::stack::Stack;

@@ -18,8 +18,8 @@ pub(super) struct Environment<'a> {
     pub(super) variables: BTreeMap<String, String>,
     /// The variables of the process that no env file sets to the same value.
     only_in_process: BTreeSet<String>,
-    /// Those of `only_in_process` that were looked up.
-    used_from_process: RefCell<BTreeSet<String>>,
+    /// The names that were looked up, whether or not they are set.
+    used: RefCell<BTreeSet<String>>,
 }
 
 impl<'a> Environment<'a> {
@@ -32,20 +32,23 @@ impl<'a> Environment<'a> {
         Self { outer: Some(outer), ..Self::default() }
     }
 
-    /// The value of `Project::process_variables` for the finished document `root`.
-    pub(super) fn process_variables(&self, root: &Node) -> BTreeSet<String> {
+    /// The value of `Project::used_variables` for the finished document `root`.
+    pub(super) fn used_variables(&self, root: &Node) -> BTreeSet<String> {
         // The loader does not look up the variable that has a secret's or config's content.
         let payloads = root.entries_at("secrets").chain(root.entries_at("configs"));
         let names = payloads.filter_map(|(_, payload)| payload.str_at("environment"));
-        let mut used = self.used_from_process.borrow().clone();
-        used.extend(names.filter(|name| self.only_in_process.contains(*name)).map(str::to_owned));
+        let mut used = self.used.borrow().clone();
+        used.extend(names.map(str::to_owned));
         used
     }
 
+    /// Those of the `used` variables that only the process has.
+    pub(super) fn process_variables(&self, used: &BTreeSet<String>) -> BTreeSet<String> {
+        used.intersection(&self.only_in_process).cloned().collect()
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<&str> {
-        if self.only_in_process.contains(name) {
-            self.used_from_process.borrow_mut().insert(name.to_owned());
-        }
+        self.used.borrow_mut().insert(name.to_owned());
         let outer = self.outer.and_then(|outer| outer.get(name));
         outer.or_else(|| self.variables.get(name).map(String::as_str))
     }

@@ -105,6 +105,13 @@ pub fn load(options: &Options, files: &dyn Files) -> (Option<Project>, Diagnosti
     (project.filter(|_| diagnostics.errors.is_empty()), diagnostics)
 }
 
+/// The variables for interpolation. Unlike [`load`], this also works if a required one is missing.
+pub fn variables(options: &Options, files: &dyn Files) -> BTreeMap<String, String> {
+    let mut session = Session::new(false, false);
+    let mut reader = Reader::new(files, &options.working_directory);
+    discover::discover(options, &mut reader, &mut session).environment.variables
+}
+
 fn load_project(
     options: &Options,
     reader: &mut Reader<'_>,
@@ -160,7 +167,8 @@ fn load_project(
     }
     let unread_files =
         unread_files.iter().map(|it| directory.join(environment.expand_home(it))).collect();
-    let process_variables = environment.process_variables(&root);
+    let used_variables = environment.used_variables(&root);
+    let process_variables = environment.process_variables(&used_variables);
     variables.extend(environment.variables);
     let files = files.into_iter().map(|file| file.source.path).collect();
     Some(Project {
@@ -168,6 +176,7 @@ fn load_project(
         is_named_after_directory,
         files,
         environment: variables,
+        used_variables,
         process_variables,
         root,
         inactive,

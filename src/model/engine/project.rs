@@ -34,8 +34,18 @@ engine! {
             /// The files that did not fit into [`FILES_BYTES_MAX`].
             omitted_files: Vec<OmittedFile>,
             piped: Option<PipedInput>,
-            /// A restore has written these files, and no deploy has succeeded since.
-            is_restored: bool,
+            unsaved_variables: Vec<UnsavedVariable>,
+        }
+    }
+
+    /// A variable whose value has come from the shell or from a pipe. The managers do not keep it.
+    UnsavedVariable {
+        always {
+            name: String,
+            /// What the recorded files give it instead, such as a placeholder in `.env`.
+            file_value: String,
+            /// The next deploy must supply it. That is so for a pipe, and after a restore.
+            is_required: bool,
         }
     }
 
@@ -235,7 +245,7 @@ impl ProjectFiles {
     /// Whether it describes no deploy. Storing such a value deletes the project's record.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.files.is_empty() && self.piped.is_none() && !self.is_restored
+        self.files.is_empty() && self.piped.is_none() && self.unsaved_variables.is_empty()
     }
 
     #[must_use]
@@ -246,6 +256,17 @@ impl ProjectFiles {
     #[must_use]
     pub fn has_piped_env_file(&self) -> bool {
         self.piped.as_ref().is_some_and(|piped| piped.has_env_file)
+    }
+
+    /// The sorted names of all variables whose values the files lack.
+    #[must_use]
+    pub fn unsaved_names(&self) -> Vec<&str> {
+        let recorded = self.unsaved_variables.iter().map(|variable| &variable.name);
+        // Release 0.10.0 stored only `shell_variables`.
+        let mut names = Vec::from_iter(recorded.chain(&self.shell_variables).map(String::as_str));
+        names.sort_unstable();
+        names.dedup();
+        names
     }
 
     fn checksum_of(&self, ProjectFile { path, data, .. }: &ProjectFile) -> u32 {
@@ -316,7 +337,11 @@ mod tests {
             failed_deploy,
             omitted_files: vec![OmittedFile { path: "/app/large.json".into(), checksum: 7 }],
             piped: Some(PipedInput { checksum: 9, has_compose_file: false, has_env_file: true }),
-            is_restored: true,
+            unsaved_variables: vec![UnsavedVariable {
+                name: "KEY".into(),
+                file_value: "changeme".into(),
+                is_required: true,
+            }],
         };
         expect_test::expect_file!["../../../tests/data/wire/project-files-level-14.json"]
             .assert_eq(&(serde_json::to_string(&files).unwrap() + "\n"));

@@ -65,11 +65,9 @@ engine! {
             /// The read-only binds in the archive of the folder, relative to the folder. Release
             /// 0.9.0 wrote none.
             configuration: Vec<String>,
-            /// The names of the variables that the last deploy took from its shell. Release 0.10.0
-            /// wrote none.
-            shell_variables: Vec<String>,
-            /// The last deploy read an `--env-file` from a pipe. Release 0.10.0 did not record that.
-            has_piped_env_file: bool,
+            /// The names of the variables that the last deploy took from its shell or from a pipe.
+            /// Release 0.10.0 wrote none.
+            unsaved_variables: Vec<String>,
         }
     }
 
@@ -248,8 +246,7 @@ mod tests {
 
     #[test]
     fn the_fields_that_follow_release_0_10_have_a_golden_text() {
-        let manifest =
-            Manifest { shell_variables: vec!["KEY".into()], has_piped_env_file: true, ..sample() };
+        let manifest = Manifest { unsaved_variables: vec!["KEY".into()], ..sample() };
         expect_test::expect_file!["../../../tests/data/wire/project-backup-level-14.json"]
             .assert_eq(&manifest.encode());
     }

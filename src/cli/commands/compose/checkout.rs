@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use skep_base::{base64, escape};
 use skep_compose::translate::clean;
 use skep_model::engine::project::{ProjectChange, ProjectFile, ProjectFiles};
+use skep_model::engine::service::Service;
 use skep_model::problem::{Problem, argument};
 
 use super::stale_files::{implicit_names, set_aside};
@@ -16,6 +17,7 @@ use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::deploy::apply::failed_deploy;
 use crate::deploy::apply::project_files;
+use crate::deploy::cluster;
 use crate::deploy::input_files::{is_lost, local_paths};
 use crate::error::{CliError, plain, report};
 use crate::output::atomic_file::AtomicFile;
@@ -40,6 +42,9 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
         let (subject, output) = ("the recorded files lack", output.unwrap_or_default());
         ctx.warn(&failed_deploy::explain(&args.project, failed, subject, &output))?;
     }
+    if record.failed_deploy.is_none() {
+        warn_of_rollbacks(&args.project, ctx)?;
+    }
     let folder =
         args.output.as_ref().unwrap_or(&failed_files.as_ref().unwrap_or(&record).directory);
     let folder = clean(&std::path::absolute(folder).map_err(failed(Path::new(folder)))?);
@@ -54,6 +59,19 @@ pub(super) fn run(args: &Checkout, ctx: &mut Context) -> Result<(), CliError> {
     write_all_files(args, project, &folder, ctx)?;
     if args.failed {
         failed_deploy::record_checkout(&args.project, &mut record, &folder, true, &ctx.client)?;
+    }
+    Ok(())
+}
+
+/// A deploy that does not wait is recorded at once, and may be rolled back later.
+fn warn_of_rollbacks(project: &str, ctx: &mut Context) -> Result<(), CliError> {
+    let services: Vec<Service> = cluster::list(&ctx.client, "/services", project)?;
+    for service in services.iter().filter(|service| service.was_rolled_back()) {
+        let name = &service.spec.name;
+        let cause = format!(
+            "service {name} was rolled back, and the recorded files may be those that failed"
+        );
+        ctx.warn(&Problem::new(cause).about(name))?;
     }
     Ok(())
 }
@@ -108,10 +126,11 @@ fn write_all_files(
     mark_current(args, project, folder, ctx)?;
     let (command, directory) = (deploy_command(project), &project.directory);
     notes.push(format!("The project was deployed with '{command}' in {directory}."));
-    if !project.shell_variables.is_empty() {
-        let names = project.shell_variables.join(", ");
-        notes
-            .push(format!("WARNING: that deploy took {names} from its shell: set each one again."));
+    let names = project.unsaved_names().join(", ");
+    if !names.is_empty() {
+        notes.push(format!(
+            "WARNING: that deploy took {names} from a shell or a pipe: set each one."
+        ));
     }
     if folder != Path::new(&project.directory) {
         notes.push("From another folder, its relative binds have other paths, and it may have another name.".to_owned());

@@ -15,6 +15,7 @@ use skep_model::problem::{Problem, argument};
 use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::deploy::load::{LoadOptions, is_shell_variable};
+use crate::deploy::unsaved_variables;
 use crate::error::{CliError, plain};
 
 pub(crate) fn path(project: &str) -> String {
@@ -51,7 +52,7 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         ("-f", load.files.iter().map(relative).collect()),
         (
             "--env-file",
-            load.env_files.iter().filter(|name| !is_piped(name, load)).map(relative).collect(),
+            load.env_files.iter().filter(|name| !load.is_piped(name)).map(relative).collect(),
         ),
         ("--profile", load.profiles.clone()),
         ("--project-directory", load.project_directory.iter().map(|_| ".".to_owned()).collect()),
@@ -85,14 +86,8 @@ pub(crate) fn collect(project: &Project, load: &LoadOptions) -> ProjectFiles {
         failed_deploy: None,
         omitted_files: Vec::new(),
         piped: piped_input(load),
-        is_restored: false,
+        unsaved_variables: unsaved_variables::find(project, load),
     }
-}
-
-/// Whether the file that an option names is standard input or another pipe.
-fn is_piped(name: &str, load: &LoadOptions) -> bool {
-    let path = clean(&std::path::absolute(name).unwrap_or_default());
-    name == STANDARD_INPUT || load.host.piped.borrow().get(&path).is_some_and(|it| !it.is_empty())
 }
 
 fn piped_input(load: &LoadOptions) -> Option<PipedInput> {
@@ -100,8 +95,8 @@ fn piped_input(load: &LoadOptions) -> Option<PipedInput> {
     let input = PipedInput {
         // The path of a pipe may differ in each run.
         checksum: piped.values().map(|bytes| crc32fast::hash(bytes)).fold(0, u32::wrapping_add),
-        has_compose_file: load.files.iter().any(|name| is_piped(name, load)),
-        has_env_file: load.env_files.iter().any(|name| is_piped(name, load)),
+        has_compose_file: load.files.iter().any(|name| load.is_piped(name)),
+        has_env_file: load.has_piped_env_file(),
     };
     (input.has_compose_file || input.has_env_file).then_some(input)
 }

@@ -269,15 +269,16 @@ fn a_lost_env_file_stops_a_deploy_whose_compose_file_comes_from_a_pipe() {
 
     let piped = format!("--env-file pipe up -d & echo KEY=piped >{pipe}; wait $!");
     site.run(&format!("compose {piped}"));
-    assert_has(&site.fails(UP), &["from a pipe, but this command has no --env-file"]);
+    // `.env` has only another value, and a failed decryption delivers none.
+    for line in [UP.to_owned(), format!("compose {}", piped.replace("KEY=piped", ""))] {
+        assert_has(&site.fails(&line), &["took KEY from a shell or a pipe"]);
+    }
     assert_password(&site, "piped");
     let backup = site.run(&format!("compose {}", piped.replace("up -d", "backup ../backup")));
     assert_has(&backup.err, &["values of KEY"]);
     site.run("compose down");
     site.run("compose checkout --forget app");
-    let restored = site.run("compose restore --force ../backup").out;
-    assert_has(&restored, &["'skep compose --env-file FILE up -d'"]);
-    assert_has(&site.fails(UP), &["from a pipe, but this command has no --env-file"]);
+    assert_has(&site.run("compose restore --force ../backup").out, &["Put the values of KEY"]);
     site.run(&format!("compose {piped}"));
     assert_password(&site, "piped");
 }
@@ -287,27 +288,68 @@ fn a_restored_project_does_not_start_without_the_variables_of_its_shell() {
     // The second file does not even load without its variables.
     for (other, has_record) in [("${OTHER:-}", true), ("${OTHER:?}", false)] {
         let site = Site::new(1);
-        let variables = format!("['KEY=${{KEY:-changeme}}', 'OTHER={other}']");
-        site.compose_file(&[format!("db: image: plain, environment: {variables}")]);
+        let variables = format!("['KEY=${{KEY:-}}', 'OTHER={other}']");
+        site.compose_file(&[
+            format!("db: image: plain, environment: {variables}"),
+            "web: image: plain".into(),
+        ]);
+        site.put(PI1, "~/app/.env", "KEY=changeme\n");
         let node = site.node();
-        for line in [UP, BACKUP] {
-            let mut command = node.command(&node.program);
-            run_checked(command.args(line.split(' ')).env("KEY", "secret").env("OTHER", "1"));
-        }
-        site.run("compose down");
+        let run_with = |line: &str, variables: &[(&str, &str)]| {
+            run_checked(node.command(&node.program).args(line.split(' ')).envs(variables.to_vec()));
+        };
+        run_with(UP, &[("KEY", "secret"), ("OTHER", "1")]);
+        // `db` keeps the value that this deploy lacks.
+        run_with("compose up -d web", &[("OTHER", "1")]);
+        run_with(BACKUP, &[("OTHER", "1")]);
+        site.run("compose -p app down");
         if !has_record {
             site.run("compose checkout --forget app");
         }
         let restored = site.run("compose restore --force ../backup").out;
-        assert_has(&restored, &["Set KEY, OTHER in .env, and start it with 'skep compose up -d'"]);
-        site.put(PI1, "~/app/.env", "OTHER=1\n");
-        for line in [UP, "compose run --rm db true"] {
-            assert_has(&site.fails(line), &["took KEY from its shell", "nothing was changed"]);
+        assert_has(&restored, &["Put the values of KEY, OTHER into its env file, and start it"]);
+        for key in ["", "KEY=", "KEY=changeme"] {
+            site.put(PI1, "~/app/.env", &format!("OTHER=1\n{key}\n"));
+            for line in [UP, "compose run --rm db true"] {
+                assert_has(&site.fails(line), &["took KEY from a shell", "nothing was changed"]);
+            }
         }
         site.put(PI1, "~/app/.env", "OTHER=1\nKEY=secret\n");
         site.run(UP);
         assert_password(&site, "secret");
     }
+}
+
+#[test]
+fn a_restored_project_needs_its_env_file_but_no_variable_that_a_file_has_got() {
+    let site = site_with_password();
+    remove(&site, ".env");
+    site.put(PI1, "~/app/prod.env", "KEY=secret\n");
+    site.compose_file(&["db: image: plain, environment: ['KEY=${KEY:-changeme}', 'TAG=${TAG:-}']"]);
+    let (node, up) = (site.node(), "compose --env-file prod.env up -d");
+    run_checked(node.command(&node.program).args(up.split(' ')).env("TAG", "2"));
+    site.put(PI1, "~/app/prod.env", "KEY=secret\nTAG=2\n");
+    assert!(!site.run(BACKUP).err.contains("TAG"));
+    site.run("compose down --volumes");
+    site.run("compose restore --force ../backup");
+    assert_has(&site.fails(UP), &["Add --env-file prod.env"]);
+    site.run(up);
+    assert_password(&site, "secret");
+}
+
+#[test]
+fn a_checkout_warns_of_a_rollback_that_the_deploy_did_not_wait_for() {
+    let site = Site::new(1);
+    let keys =
+        "command: [sh, -c, '${SCRIPT}'], deploy: {update_config: {failure_action: rollback}}";
+    site.put(PI1, "~/app/compose.yaml", &format!("services:\n  web: {{image: plain, {keys}}}\n"));
+    for (script, flag) in [("sleep 999", "--detach=false"), ("exit 3", "")] {
+        site.put(PI1, "~/app/.env", &format!("SCRIPT={script}\n"));
+        site.run(&format!("stack deploy --resolve-image never -c compose.yaml {flag} app"));
+    }
+    let state = "service inspect -f {{.UpdateStatus.State}} app_web";
+    site.wait_for_output(state, "rollback_completed\n");
+    assert_has(&site.run("compose checkout -o ../other app").err, &["app_web was rolled back"]);
 }
 
 #[test]

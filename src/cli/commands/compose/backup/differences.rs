@@ -21,6 +21,7 @@ use crate::deploy::deployed::Deployed;
 use crate::deploy::load::{LoadOptions, load_silently};
 use crate::deploy::plan::payloads::PayloadPlan;
 use crate::deploy::spec::{is_unnamed, key_of, mounts};
+use crate::deploy::unsaved_variables;
 use crate::error::CliError;
 
 /// Returns one sentence for each difference. `files` are those that the backup saves.
@@ -34,14 +35,14 @@ pub(super) fn find(
 ) -> Result<Vec<Problem>, CliError> {
     let mut differences = edited_files(last_deploy, files);
     let has_deployed_files = differences.is_empty();
-    if !last_deploy.shell_variables.is_empty() {
-        differences.push(
-            format!(
-                "the last deploy took the values of {} from its shell, which no backup saves",
-                last_deploy.shell_variables.join(", ")
-            )
-            .into(),
+    let unsaved = unsaved_variables::not_in_files(last_deploy, options).join(", ");
+    if !unsaved.is_empty() {
+        let source =
+            if last_deploy.has_piped_env_file() { "a pipe or its shell" } else { "its shell" };
+        let text = format!(
+            "the last deploy took the values of {unsaved} from {source}, which no backup saves"
         );
+        differences.push(text.into());
     }
     let Some((file, stack)) = load_without_shell(&project.name, options) else {
         differences.push("the saved files need variables of the shell, which no backup has".into());
@@ -116,15 +117,7 @@ fn edited_files(deployed: &ProjectFiles, saved: &ProjectFiles) -> Vec<Problem> {
 }
 
 fn load_without_shell(project: &str, options: &LoadOptions) -> Option<(Project, Stack)> {
-    // A backup has nothing from a pipe either.
-    let empty_pipes =
-        options.host.piped.borrow().keys().map(|it| (it.clone(), Vec::new())).collect();
-    let options = LoadOptions {
-        name: Some(project.to_owned()),
-        skip_shell_variables: true,
-        host: std::rc::Rc::new(options.host.for_reload(empty_pipes)),
-        ..options.clone()
-    };
+    let options = LoadOptions { name: Some(project.to_owned()), ..options.with_saved_input_only() };
     let (file, diagnostics) = load_silently(&options).ok()?;
     let file = file.filter(|_| diagnostics.errors.is_empty())?;
     let (stack, diagnostics) = translate(&file, &*options.host, Defaults::Compose);

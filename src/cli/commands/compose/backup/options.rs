@@ -31,7 +31,7 @@ pub(super) fn as_deployed(given: &LoadOptions, ctx: &mut Context) -> Result<Load
         if stored.has_piped_compose_file() {
             deployed.files.clone_from(&given.files);
         }
-        if stored.has_piped_env_file() {
+        if stored.has_piped_env_file() && !given.env_files.is_empty() {
             deployed.env_files.clone_from(&given.env_files);
         }
     }

@@ -131,17 +131,14 @@ pub(in crate::commands::compose) fn run(
 
 /// How to start the restored project. `command` has its options.
 fn start_advice(manifest: &Manifest, command: &str) -> String {
-    if manifest.has_piped_env_file {
-        return format!(
-            "Start it with '{command} --env-file FILE up -d', where FILE has the variables that its \
-             last deploy read from a pipe."
-        );
-    }
-    if manifest.shell_variables.is_empty() {
+    if manifest.unsaved_variables.is_empty() {
         return format!("Start it with '{command} up -d'.");
     }
-    let names = manifest.shell_variables.join(", ");
-    format!("Set {} in .env, and start it with '{command} up -d'.", escape::single_line(&names))
+    let names = manifest.unsaved_variables.join(", ");
+    format!(
+        "Put the values of {} into its env file, and start it with '{command} up -d'.",
+        escape::single_line(&names)
+    )
 }
 
 /// Asks if there are any `questions`, and fails unless the user agrees.

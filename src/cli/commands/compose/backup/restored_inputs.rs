@@ -1,15 +1,13 @@
 //! Records what the first deploy after a restore must read.
 //!
 //! The user has chosen the version of the backup, so `up` must not ask for a file of a later version.
-//! It must ask for the variables that the saved version took from its shell or from a pipe, because the
-//! backup does not have their values.
+//! It must ask for the saved version's `--env-file`, and for the variables that the backup lacks.
 
 use std::path::Path;
 
 use skep_compose::project::Project;
 use skep_compose::stack::Defaults;
 use skep_compose::translate::translate;
-use skep_model::engine::project::PipedInput;
 use skep_model::engine::project_backup::Manifest;
 
 use super::options;
@@ -17,6 +15,7 @@ use crate::context::Context;
 use crate::deploy::apply::project_files;
 use crate::deploy::input_files;
 use crate::deploy::load::{LoadOptions, load_silently};
+use crate::deploy::unsaved_variables;
 use crate::error::CliError;
 
 /// Replaces the managers' record of the input files, unless it fits the restored folder.
@@ -36,12 +35,12 @@ pub(super) fn record(
     if file.as_ref().is_some_and(|file| file.root.str_at("name") != Some(name)) {
         return Ok(());
     }
-    if !manifest.has_piped_env_file && manifest.shell_variables.is_empty() {
-        let (Some(file), Some(last_deploy)) = (&file, project_files::fetch(name, &ctx.client)?)
-        else {
-            return Ok(());
-        };
-        if input_files::find_loss(file, &load, Some(&last_deploy), &ctx.client)?.is_none() {
+    if manifest.unsaved_variables.is_empty() {
+        let Some(file) = &file else { return Ok(()) };
+        if let Some(last_deploy) = project_files::fetch(name, &ctx.client)?
+            && last_deploy.options == manifest.options
+            && input_files::find_loss(file, &load, Some(&last_deploy), &ctx.client)?.is_none()
+        {
             return Ok(());
         }
     }
@@ -53,10 +52,7 @@ pub(super) fn record(
     let file =
         file.unwrap_or_else(|| Project { directory: directory.to_owned(), ..<_>::default() });
     let mut record = project_files::collect(&file, &load);
-    record.is_restored = true;
-    record.shell_variables.clone_from(&manifest.shell_variables);
-    if manifest.has_piped_env_file {
-        record.piped = Some(PipedInput { has_env_file: true, ..PipedInput::default() });
-    }
+    record.shell_variables.clear();
+    record.unsaved_variables = unsaved_variables::require(&manifest.unsaved_variables, &load);
     project_files::store(name, &record, ctx)
 }

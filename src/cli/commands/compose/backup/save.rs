@@ -36,6 +36,7 @@ use crate::deploy::load::LoadOptions;
 use crate::deploy::revision;
 use crate::deploy::select::{load_project, load_stack};
 use crate::deploy::spec::key_of;
+use crate::deploy::unsaved_variables;
 use crate::error::{CliError, plain};
 use crate::export_stream::ExportStream;
 use crate::output::progress_bar::ProgressBar;
@@ -260,8 +261,7 @@ impl Plan {
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
             differences: differences.iter().map(Problem::to_string).collect(),
-            has_piped_env_file: last_deploy.has_piped_env_file(),
-            shell_variables: last_deploy.shell_variables,
+            unsaved_variables: unsaved_variables::not_in_files(&last_deploy, files),
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
