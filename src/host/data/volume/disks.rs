@@ -68,6 +68,9 @@ struct Record {
     inner_disks: BTreeSet<DataName>,
     /// The bytes of [`Found::path`].
     real_path: Vec<u8>,
+    /// The ID of the disk that the user has given up for one that is mounted over it. Its files are
+    /// older, and it reappears after an unmount or a reboot.
+    abandoned_id: Option<String>,
 }
 
 /// Why the disks of some data are checked.
@@ -149,7 +152,8 @@ impl Record {
         if is_covered && self.real_path() == found.path {
             return Some(Mismatch::Covered);
         }
-        old.is_replaced_by(found).then_some(Mismatch::OtherDisk)
+        let is_abandoned = self.abandoned_id.is_some() && self.abandoned_id == new.id;
+        (is_abandoned || old.is_replaced_by(found)).then_some(Mismatch::OtherDisk)
     }
 }
 
@@ -239,8 +243,9 @@ impl Volumes {
         if let Some(old) = recorded.as_ref().filter(|it| it.disk.mount_point == disk.mount_point) {
             disk.id = disk.id.or_else(|| old.disk.id.clone());
         }
-        let record =
-            Record { disk, is_directory, inner_disks, real_path: path.into_os_string().into_vec() };
+        let real_path = path.into_os_string().into_vec();
+        let abandoned_id = recorded.as_ref().and_then(|it| it.abandoned_id.clone());
+        let record = Record { disk, is_directory, inner_disks, real_path, abandoned_id };
         if recorded.as_ref() != Some(&record) {
             // A full or read-only data root must not keep a task from starting.
             log_err_chain!(
@@ -393,12 +398,36 @@ impl Volumes {
     /// Replaces `record` with one for the disk that has the path now.
     fn choose_disk(&self, name: &DataName, record: Record) -> Result<(), DataError> {
         match self.find_disk(name)? {
-            Found { path, disk, is_directory, is_persistent: true, .. } => {
+            Found { path, disk, is_stacked, is_directory, is_persistent: true, .. } => {
                 let real_path = path.into_os_string().into_vec();
-                self.store_disk(name, Record { disk, is_directory, real_path, ..record })
+                let abandoned_id = match record.disk.has_same_id(&disk) {
+                    Some(true) => record.abandoned_id,
+                    Some(false) if is_stacked => record.disk.id,
+                    _ => None,
+                };
+                let inner_disks = record.inner_disks;
+                self.store_disk(
+                    name,
+                    Record { disk, is_directory, inner_disks, real_path, abandoned_id },
+                )
             }
             _ => self.forget_disk(name),
         }
+    }
+
+    /// Fails if the user has mounted a disk inside a volume, because a removal would stop halfway.
+    pub(super) fn check_has_no_disk(&self, name: &DataName) -> Result<(), DataError> {
+        let directory = self.volume_dir(name);
+        if has_options(&directory) {
+            return Ok(());
+        }
+        let disks = file_system::disks_below(&resolve(&directory));
+        let Some(mount_point) = disks.context("list the mounts in", &directory)?.pop() else {
+            return Ok(());
+        };
+        let cause =
+            format!("a disk is mounted at {mount_point:?}, so volume {name} was not removed");
+        Err(DataError::VolumeInUse(Problem::new(cause).about(name).advise("unmount it first")))
     }
 
     /// Drops the record of data that skep itself has removed.
@@ -546,6 +575,7 @@ mod tests {
             ("not mounted", &ssd, card.clone(), "/ssd", true, true),
             ("not mounted, without IDs", &disk("/ssd", ""), disk("/", ""), "/ssd/db", true, true),
             ("swapped", &ssd, disk("/ssd", "b"), "/ssd/db", true, false),
+            ("the abandoned disk", &ssd, disk("/ssd", "old"), "/ssd/db", true, true),
             ("stacked", &ssd, disk("/ssd", "b"), "/ssd/db", true, true),
             ("a moved data root", &Disk::default(), Disk::default(), "/new/db", false, false),
             ("a disk over a volume", &Disk::default(), disk("/ssd/db", "a"), "/ssd/db", true, true),
@@ -555,8 +585,14 @@ mod tests {
             ("mounted as a whole", &disk("/ssd/db", "a"), ssd.clone(), "/ssd/db", true, false),
         ] {
             let (inner_disks, real_path) = (BTreeSet::new(), "/ssd/db".into());
-            let record =
-                Record { disk: recorded.clone(), is_directory: true, inner_disks, real_path };
+            let abandoned_id = Some("old".to_owned());
+            let record = Record {
+                disk: recorded.clone(),
+                is_directory: true,
+                inner_disks,
+                real_path,
+                abandoned_id,
+            };
             let waits = [false, true].map(|has_files| {
                 record
                     .mismatch(&Found {
@@ -578,7 +614,8 @@ mod tests {
     fn the_file_format_is_stable() {
         let inner_disks = BTreeSet::from(["/ssd/db/archive".into()]);
         let (disk, real_path) = (disk("/ssd", "1234-ABCD"), "/ssd/db".into());
-        let record = Record { disk, is_directory: true, inner_disks, real_path };
+        let abandoned_id = Some("a".to_owned());
+        let record = Record { disk, is_directory: true, inner_disks, real_path, abandoned_id };
         let records = Records::from([("/ssd/db".into(), record)]);
         let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
         let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

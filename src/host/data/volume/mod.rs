@@ -498,6 +498,7 @@ impl Volumes {
             let text = format!("remove {name}: volume is in use - [{}]", users.join(", "));
             return Err(DataError::VolumeInUse(Problem::new(text).about(name)));
         }
+        self.check_has_no_disk(name)?;
         self.record_removal(name);
         let trash = self.detach(name, guard)?;
         let bytes = total_bytes(&trash.join(DATA_DIR));

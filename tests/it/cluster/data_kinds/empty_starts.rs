@@ -216,7 +216,7 @@ fn a_new_disk_inside_a_bind_does_not_hide_its_files() {
 
 #[test]
 fn a_disk_does_not_hide_another_disk_or_the_files_of_a_volume() {
-    let site = Site::new(2);
+    let mut site = Site::new(2);
     site.mount_by_hand("first");
     let volume = |name: &str| site.path(PI2, name).display().to_string();
     for (service, mount, mount_point) in [
@@ -236,8 +236,19 @@ fn a_disk_does_not_hide_another_disk_or_the_files_of_a_volume() {
         site.run(&format!("service scale {service}=0"));
         site.run(accept);
         site.run(&format!("service scale {service}=1"));
-        site.run(&format!("exec {service} test ! -e /data/base/rows"));
+        site.run(&format!("exec {service} sh -c 'test ! -e /data/base/rows && sync'"));
     }
+    site.run("service rm part");
+    site.node().wait("the removal names the disk", || {
+        site.fails("volume rm part").contains("unmount it first").then_some(())
+    });
+
+    // After a reboot, only the disk with the older files is mounted.
+    site.reboot(PI2);
+    site.wait_for_task_error("stacked", OTHER_DISK);
+    site.mount_by_hand("first");
+    let export = site.fails("volume export -o ../ssd.tar ~/ssd");
+    assert!(export.contains("no longer on the disk"), "{export}");
 }
 
 #[test]
