@@ -10,6 +10,7 @@
 use skep_base::collections::BTreeMap;
 use skep_compose::project::Project;
 use skep_model::engine::project::{ProjectFiles, UnsavedVariable};
+use skep_model::engine::service::Service;
 
 use super::load::{LoadOptions, is_shell_variable, variables_in_files};
 
@@ -52,9 +53,17 @@ pub(crate) fn missing<'a>(record: &'a ProjectFiles, project: &Project) -> Vec<&'
     record.unsaved_variables.iter().filter(is_missing).map(|it| it.name.as_str()).collect()
 }
 
-/// The variables that a backup lacks. The user may have added some to the files since the deploy.
-pub(crate) fn not_in_files(record: &ProjectFiles, options: &LoadOptions) -> Vec<String> {
-    let in_files = variables_in_files(options);
+/// The variables that a backup lacks. The user may have added some to the files since the deploy. Such
+/// a value counts if one of the `deployed` services has it, or if the project is down.
+pub(crate) fn not_in_files(
+    record: &ProjectFiles,
+    options: &LoadOptions,
+    deployed: &[Service],
+) -> Vec<String> {
+    let mut in_files = variables_in_files(options);
+    if !deployed.is_empty() {
+        in_files.retain(|_, value| deployed.iter().any(|service| has_value(service, value)));
+    }
     let is_added = |name: &str| {
         record.unsaved_variables.iter().any(|it| it.name == name && is_supplied(it, &in_files))
     };
@@ -65,11 +74,21 @@ pub(crate) fn not_in_files(record: &ProjectFiles, options: &LoadOptions) -> Vec<
 /// select keep their values.
 pub(crate) fn keep(files: &mut ProjectFiles, record: &ProjectFiles) {
     for old in &record.unsaved_variables {
-        if files.unsaved_variables.iter().all(|new| new.name != old.name) {
-            files.unsaved_variables.push(old.clone());
+        match files.unsaved_variables.iter_mut().find(|new| new.name == old.name) {
+            Some(new) => new.is_required |= old.is_required,
+            None => files.unsaved_variables.push(old.clone()),
         }
     }
     files.unsaved_variables.sort_by(|one, other| one.name.cmp(&other.name));
+}
+
+/// Whether the value is part of the service's environment, command, image or mounts.
+fn has_value(service: &Service, value: &str) -> bool {
+    service.spec.task_template.container_spec.iter().any(|container| {
+        let sources = container.mounts.iter().map(|mount| &mount.source);
+        let words = container.env.iter().chain(&container.command).chain(&container.args);
+        words.chain([&container.image]).chain(sources).any(|text| text.contains(value))
+    })
 }
 
 fn is_supplied(variable: &UnsavedVariable, values: &BTreeMap<String, String>) -> bool {

@@ -308,6 +308,8 @@ fn a_restored_project_does_not_start_without_the_variables_of_its_shell() {
         }
         let restored = site.run("compose restore --force ../backup").out;
         assert_has(&restored, &["Put the values of KEY, OTHER into its env file, and start it"]);
+        // `db` has yet to get the value.
+        run_with("compose up -d web", &[("KEY", "secret"), ("OTHER", "1")]);
         for key in ["", "KEY=", "KEY=changeme"] {
             site.put(PI1, "~/app/.env", &format!("OTHER=1\n{key}\n"));
             for line in [UP, "compose run --rm db true"] {
@@ -328,6 +330,8 @@ fn a_restored_project_needs_its_env_file_but_no_variable_that_a_file_has_got() {
     site.compose_file(&["db: image: plain, environment: ['KEY=${KEY:-changeme}', 'TAG=${TAG:-}']"]);
     let (node, up) = (site.node(), "compose --env-file prod.env up -d");
     run_checked(node.command(&node.program).args(up.split(' ')).env("TAG", "2"));
+    site.put(PI1, "~/app/prod.env", "KEY=secret\nTAG=placeholder\n");
+    assert_has(&site.run(BACKUP).err, &["took the values of TAG"]);
     site.put(PI1, "~/app/prod.env", "KEY=secret\nTAG=2\n");
     assert!(!site.run(BACKUP).err.contains("TAG"));
     site.run("compose down --volumes");

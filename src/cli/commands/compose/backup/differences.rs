@@ -35,7 +35,8 @@ pub(super) fn find(
 ) -> Result<Vec<Problem>, CliError> {
     let mut differences = edited_files(last_deploy, files);
     let has_deployed_files = differences.is_empty();
-    let unsaved = unsaved_variables::not_in_files(last_deploy, options).join(", ");
+    let unsaved =
+        unsaved_variables::not_in_files(last_deploy, options, &project.services).join(", ");
     if !unsaved.is_empty() {
         let source =
             if last_deploy.has_piped_env_file() { "a pipe or its shell" } else { "its shell" };

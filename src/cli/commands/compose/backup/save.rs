@@ -261,7 +261,11 @@ impl Plan {
             left_out: content.left_out.clone(),
             cluster_id: ctx.client.get::<Swarm>("/swarm")?.id,
             differences: differences.iter().map(Problem::to_string).collect(),
-            unsaved_variables: unsaved_variables::not_in_files(&last_deploy, files),
+            unsaved_variables: unsaved_variables::not_in_files(
+                &last_deploy,
+                files,
+                &project.services,
+            ),
             ..Manifest::default()
         };
         let undeployed = stack.services.into_iter().map(|service| service.spec);
