@@ -4,9 +4,9 @@
 //! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_daemon::engine::Engine;

@@ -1,7 +1,7 @@
 //! Parses URL paths and queries: percent-encoding, parameters, and Docker's booleans and filters.
 //! No I/O.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::errors::ApiError;
 

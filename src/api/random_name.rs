@@ -1,6 +1,6 @@
 //! Generates a two-word name for a service created without one, as Docker's daemon does.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 const ADJECTIVES: [&str; 24] = [
     "amber", "bold", "brave", "bright", "busy", "calm", "clever", "cosy", "eager", "early",

@@ -237,7 +237,7 @@ mod tests {
     fn hexadecimal_ids_have_distinct_hexadecimal_successors() {
         let bits = (0..200).map(|n| u128::MAX / 199 * n).chain([u128::MAX - (1 << 64)]);
         let ids = bits.map(TaskId::hexadecimal);
-        let all: crate::collections::BTreeSet<String> = ids
+        let all: std::collections::BTreeSet<String> = ids
             .flat_map(|id| [id, id.successor(0), id.successor(1), id.successor(0).successor(0)])
             .map(|id| id.to_string())
             .collect();
@@ -258,7 +258,7 @@ mod tests {
             assert_eq!(TaskId::new(id).successor(n).to_string(), successor, "{id} {n}");
         }
         let ids = [0, 1, 2, 1 << 64, 1 << 127, u128::MAX];
-        let all: crate::collections::BTreeSet<TaskId> = ids
+        let all: std::collections::BTreeSet<TaskId> = ids
             .into_iter()
             .map(TaskId::new)
             .flat_map(|id| [id, id.successor(0), id.successor(1), id.successor(0).successor(0)])

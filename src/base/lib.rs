@@ -1,4 +1,4 @@
-//! Utilities that every crate may use: time, IDs, seeded random numbers, collections, units, the
+//! Utilities that every crate may use: time, IDs, seeded random numbers, units, the
 //! frame format of all stored and transmitted data, and the shim's protocols. No I/O.
 
 #[macro_use]
@@ -6,7 +6,6 @@ mod macros;
 
 pub mod api_access;
 pub mod base64;
-pub mod collections;
 pub mod duration;
 pub mod encoding;
 pub mod error_chain;

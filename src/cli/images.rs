@@ -1,6 +1,7 @@
 //! Pulls an image, or pins a service's image to the digest of its tag as Docker's client does.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::image::{DistributionInspect, ImageInspect, ImageVariants};
 use skep_model::engine::task::{Placement, Platform, TaskSpec};
 use skep_model::error_code::ErrorCode;

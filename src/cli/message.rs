@@ -4,10 +4,10 @@
 //! Only the fields of a problem decide this, so a message from an older daemon is printed as it is.
 //! Commands and indented lines never change, because the user pastes them.
 
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::OnceLock;
 
-use skep_base::collections::BTreeMap;
 use skep_model::problem::{Phrase, Problem};
 
 use super::text::capitalize;

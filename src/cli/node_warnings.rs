@@ -3,9 +3,9 @@
 //! Warnings are never stored: each node computes them when a manager forwards the request. No
 //! failed request makes a command fail, and all requests of a command share one deadline.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
 use skep_model::engine::diagnosis::{
     KIND_DATA_ROOT, KIND_MEMORY_LIMIT, KIND_NETWORK, KIND_PORT, KIND_SETUP, KIND_SITE,

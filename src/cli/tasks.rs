@@ -1,6 +1,7 @@
 //! Fetches tasks with their verdicts, groups them by slot, and describes them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;

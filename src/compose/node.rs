@@ -1,9 +1,8 @@
 //! A YAML value that remembers where it was written.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-
-use skep_base::collections::BTreeMap;
 
 /// A line of a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,9 +3,8 @@
 //! Unlike Compose's, the JSON includes `x-skep` in services, ports and volumes, and omits
 //! `label_file`.
 
+use std::collections::BTreeSet;
 use std::mem::ManuallyDrop;
-
-use skep_base::collections::BTreeSet;
 
 use super::node::{Node, Value};
 use super::project::Project;

@@ -1,9 +1,8 @@
 //! The result of loading Compose files, and the loader's access to the file system.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::node::{Node, Value};
 use super::references::{SECTIONS, references};

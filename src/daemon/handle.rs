@@ -4,12 +4,12 @@
 //! responds or a timeout expires. The channel to the event loop is bounded; a request fails as busy
 //! when it is full.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::{Duration, Instant};
 
 use async_channel::{Sender, TrySendError};
-use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::sync::{Mutex, RwLock};
 use skep_host::data::DataStore;

@@ -8,10 +8,10 @@
 //! would otherwise fail. The size of a load or of an unpacked layer is not known in advance, so it
 //! may remove every unused image and the write may still fail.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::sync::Mutex;
 use skep_host::images::{InUse, Trigger};

@@ -1,5 +1,6 @@
 //! Collects information about the host for the node's description.
 
+use std::collections::BTreeSet;
 use std::fs::FileType;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -7,7 +8,6 @@ use std::sync::Once;
 
 use nix::sys::sysinfo::sysinfo;
 use nix::sys::utsname::uname;
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_host::data::DataStore;
 use skep_host::net::{reachable_subnets, reload_name_servers};

@@ -3,10 +3,10 @@
 //! An outage starts with the first attempt to open a session, and ends with the leader's first
 //! message.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use async_channel::{Receiver, Sender};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_base::time::Wall;
 use skep_model::problem::Problem;

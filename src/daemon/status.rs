@@ -3,9 +3,9 @@
 //! The event loop builds it from local state, so it needs neither a quorum nor a round trip to the
 //! leader. A follower's snapshot may therefore lag behind the leader.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::Wall;
 use skep_host::gossip::Keys;

@@ -10,7 +10,8 @@
 //!
 //! Only the leader keeps this state, in memory. A new leader treats every failure as the first.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 

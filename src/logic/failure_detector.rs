@@ -12,7 +12,8 @@
 //! If all nodes go quiet at once, the leader suspects its own link, and they count as late
 //! ([`super::failover`]). While that link has no carrier, none of them is Down.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::dispatcher::{DAEMON_TIMEOUT, HEARTBEAT_MIN, ping_timeout};

@@ -1,8 +1,8 @@
 //! A read-only copy of the cluster's objects, for code outside the manager.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_model::cluster::Cluster;
 use skep_model::data_name::DataName;

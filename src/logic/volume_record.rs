@@ -1,9 +1,9 @@
 //! The stored record of a volume or bind source, and the transitions that change it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::schema::Since;
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::{NodeId, TaskId};

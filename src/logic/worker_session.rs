@@ -4,7 +4,8 @@
 //! node states, and notifies the leader before the daemon stops. While this node's manager is the
 //! leader there is no session, and the worker receives its inputs directly.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::NodeState;

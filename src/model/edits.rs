@@ -3,7 +3,7 @@
 //! The *baseline* is the content that both copies last had in common. A side has changed a file if
 //! the file differs from the baseline. Times, owners and modes take no part.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use super::engine::volume::Fingerprint;
 use crate::data_name::DataName;

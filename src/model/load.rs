@@ -4,10 +4,10 @@
 //! [`DiskState`], and then `SERVICE:LARGEST:SETTLED:STARTING` for each service. Sizes are in MiB. A
 //! reader ignores the words and fields that a later release appends.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::ServiceId;
 
 /// Maximum number of services in a load. A node leaves out those with the smallest tasks.

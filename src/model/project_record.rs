@@ -3,8 +3,9 @@
 //! The record is passive: only a later command or the cluster check reads it. The leader adds the
 //! removed services, and the API writes the rest.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::Since;
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::{NodeId, ResourceId, ServiceId};

@@ -1,7 +1,8 @@
 //! Opaque resources that the store holds, and generic resources that the scheduler counts.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::id::ResourceId;
 
 use super::object::Meta;

@@ -1,7 +1,8 @@
 //! The record of a restore from a backup, which tracks the nodes that have yet to reconnect.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::NodeId;
 

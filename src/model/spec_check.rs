@@ -3,8 +3,9 @@
 //! Error messages match swarmkit's (`manager/controlapi/service.go`), because clients match on
 //! them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::image::reference::Reference;
 use super::protocol::delivery::{FileUse, clean_path};

@@ -1,8 +1,9 @@
 //! The stored record of a standby, and the requests to its nodes. `logic::standby` describes the
 //! protocol.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::encoding::wire::{self, Kind, WireError};

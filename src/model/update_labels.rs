@@ -2,7 +2,7 @@
 //!
 //! A write that changes only these labels runs no job again, and keeps the rollback target.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use super::engine::task::Platform;
 use super::image::digest::Digest;

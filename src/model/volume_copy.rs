@@ -11,8 +11,9 @@
 //! a higher generation than the managers know counts as current too. A node with an old image that
 //! cannot reach the leader restarts that image's tasks, and stops them once it reaches the leader.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::Since;
 
 use crate::data_name::DataName;

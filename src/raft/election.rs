@@ -10,7 +10,8 @@
 //! excludes the member follows that leader. A new log counts as possibly truncated, because its
 //! node may have been a manager before.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 

@@ -6,10 +6,10 @@
 //! appends, pre-votes and reads depend on none. Any [`Output::Send`] can therefore be sent
 //! immediately.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Span;

@@ -4,7 +4,8 @@
 //! the long one otherwise. Two more heartbeats follow a lost one before any election timeout
 //! expires.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::Time;
 

@@ -206,8 +206,8 @@ impl Log {
 }
 
 static NO_MEMBERS: Members = Members {
-    voters: skep_base::collections::BTreeSet::new(),
-    learners: skep_base::collections::BTreeSet::new(),
+    voters: std::collections::BTreeSet::new(),
+    learners: std::collections::BTreeSet::new(),
 };
 
 #[cfg(test)]

@@ -4,7 +4,8 @@
 //! **Invariant:** a membership takes effect when its entry is appended, committed or not, and
 //! truncating the entry restores the previous one. At most one change is uncommitted.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_base::time::Time;
 

@@ -1,6 +1,7 @@
 //! Quorum arithmetic.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 
 /// The quorum size. It is 1 for zero voters, so an empty set never has a quorum.

@@ -2,9 +2,9 @@
 //! quorum has responded to a heartbeat sent after the read arrived, and an entry of the leader's
 //! term is committed. This does not depend on clocks.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Time;
 

@@ -4,7 +4,8 @@
 //! refusal of other candidates and check-quorum. Slow syncs lengthen only the wait for votes, since
 //! heartbeats need no disk. Raft's safety depends on none of these timeouts.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::jitter::{Gaps, Margin};
 use skep_base::time::{Span, Time};

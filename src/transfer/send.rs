@@ -1,5 +1,6 @@
 //! The sending side of a pass.
 
+use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +8,6 @@ use std::os::unix::fs::MetadataExt;
 use std::rc::Rc;
 
 use skep_archive::descriptor_path;
-use skep_base::collections::BTreeSet;
 
 use super::PassError;
 use super::content::{

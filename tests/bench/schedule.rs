@@ -1,8 +1,8 @@
 //! Measures creating, scheduling and addressing a service's tasks on 1,000 nodes.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{ClusterId, NetworkId, NodeId, ServiceId};
 use skep_base::rng::Rng;

@@ -1,9 +1,9 @@
 //! Tests of recovery from daemon crashes, reboots and a full disk.
 
+use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::rng::Rng;
 
 use crate::budgets::{rounds, sample, time_budget};

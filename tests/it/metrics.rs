@@ -1,11 +1,11 @@
 //! Tests the metrics and their TCP listener in each state of a node.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use nix::sched::{CloneFlags, setns};
-use skep_base::collections::BTreeMap;
 
 use crate::cluster::{Cluster, address};
 use crate::node::{Node, WAIT_TIMEOUT};

@@ -45,7 +45,7 @@ fn bundled_image_runs_serves_scales_and_recovers() {
         let replaced = running.len() == 3 && running.iter().all(|task| task["ID"] != victim_id);
         replaced.then_some(running)
     });
-    let slots: skep_base::collections::BTreeSet<u64> =
+    let slots: std::collections::BTreeSet<u64> =
         after.iter().filter_map(|task| task["Slot"].as_u64()).collect();
     assert_eq!(slots, [1, 2, 3].into(), "the replacement must reuse the slot");
     let failed = node.tasks("website", "failed");

@@ -1,6 +1,6 @@
 //! End-to-end test of a website served by a real nginx, from registry pull to HTTP response.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use crate::nginx;
 use crate::node::Node;

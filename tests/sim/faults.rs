@@ -1,7 +1,8 @@
 //! Fault plans. A plan depends only on the seed, so faults can be omitted without changing the
 //! rest.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time, Wall};
 use skep_raft::io::Body;

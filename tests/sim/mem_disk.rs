@@ -5,11 +5,11 @@
 //! disk, any subset of the unsynced sectors may survive.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::rng::Rng;
 use skep_os::disk::Disk;
 

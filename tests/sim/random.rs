@@ -5,9 +5,9 @@
 //! they are, and most recorded seeds keep reaching their bugs. A seed can still take another course
 //! if a change alters the order of events. Give a new subsystem or workload a new stream.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
-use skep_base::collections::BTreeMap;
 use skep_base::rng::Rng;
 use skep_base::time::Span;
 

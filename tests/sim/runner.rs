@@ -1,12 +1,12 @@
 //! Runs seeds, reports the results and shrinks failing runs.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::panic::AssertUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skep_base::collections::BTreeSet;
 use skep_base::time::Span;
 
 use crate::faults::{Counts, count};

@@ -7,6 +7,7 @@
 //! The running containers of a node get `die` when it goes down. They get `start` when its stream
 //! reconnects, so that the client inspects them again. All times are from the manager's clock.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
@@ -16,7 +17,6 @@ use std::time::Duration;
 use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use jiff::Timestamp;
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_daemon::event_log::{EVENTS_MAX, Record};

@@ -1,8 +1,8 @@
 //! Converts a container's networks and ports to Engine API JSON.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_logic::worker::Container;
 use skep_model::compose_labels::parse_ports;
 use skep_model::engine::container::{

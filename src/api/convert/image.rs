@@ -1,6 +1,7 @@
 //! Converts images to Engine API JSON.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::engine::container_spec::HealthConfig;
 use skep_model::engine::image as json;
 use skep_model::engine::reflect::json_keys;

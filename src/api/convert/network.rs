@@ -1,7 +1,8 @@
 //! Converts networks to Engine API JSON.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::id::NetworkId;
 use skep_logic::view::View;
 use skep_model::engine::{Driver, Labels, Version};

@@ -1,8 +1,8 @@
 //! Converts tasks to Engine API JSON.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::ServiceId;
 use skep_logic::view::View;
 use skep_model::container::ContainerStanding;

@@ -23,6 +23,7 @@ mod transfer;
 mod upstream;
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -38,7 +39,6 @@ pub(super) use connection::timeout_at;
 pub(crate) use head::{CLUSTER_VIEW_HEADER, CONNECTION_HEADER, FORWARDED_HEADER};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use skep_base::api_access::ApiView;
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use smol::{LocalExecutor, Task};
 

@@ -3,7 +3,8 @@
 //! Unlike in Docker, older stopped containers do not keep their images from a prune. Those images
 //! still count as active here.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_daemon::engine::Engine;
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::disk_usage::DiskUsage;

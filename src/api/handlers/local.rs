@@ -1,8 +1,8 @@
 //! The tasks of this node, which are available without a quorum.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::ServiceId;
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;

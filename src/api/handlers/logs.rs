@@ -8,12 +8,12 @@
 //!
 //! The tasks of one container share its log, which is read through the newest of them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;

@@ -1,11 +1,11 @@
 //! Serves the project commands. `logic::project` decides.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_logic::data::Catalog;

@@ -9,9 +9,9 @@
 //! raises `ForceUpdate` if one does not. skep's CLI reports a failed registry lookup
 //! in the query parameter `imageLookup`; for Docker's client, see `api::failed_lookups`.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, TaskId};
 use skep_daemon::engine::Engine;
 use skep_logic::images::ImageCopy;

@@ -1,8 +1,8 @@
 //! Keeps a log stream from repeating the log that several tasks of one container share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_model::protocol::peer::TaskLine;
 use skep_model::task::Task;

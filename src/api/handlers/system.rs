@@ -1,6 +1,7 @@
 //! System endpoints: `_ping`, `version`, `info`, `shutdown`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_daemon::engine::membership::NodeAddresses;

@@ -1,8 +1,8 @@
 //! Task endpoints: list and inspect.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId};
 use skep_logic::view::View;
 use skep_model::node::NodeState;

@@ -5,7 +5,8 @@
 //! service names, on all nodes and for all slots. The filter `dangling=true` follows the same rule.
 //! Both need a manager's response: without one, a prune removes nothing and reports the cause.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;

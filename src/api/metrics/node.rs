@@ -4,9 +4,9 @@
 //! restart condition asks for a replacement. A task counts even if `--restart-max-attempts` then
 //! prevents the replacement. The counter resets when the daemon restarts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::time::Wall;
 use skep_daemon::handle::SwarmState;
 use skep_model::engine::usage::{ContainerUsage, NodeUsage};

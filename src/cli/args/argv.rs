@@ -5,8 +5,9 @@
 //! (`images`, `ls`/`list`), and passes everything after IMAGE to the container. Values are
 //! validated here so that errors name the flag as Docker does; argh only sees valid input.
 
+use std::collections::BTreeMap;
+
 use argh::{CommandInfoWithArgs, FlagInfo, FlagInfoKind, Optionality};
-use skep_base::collections::BTreeMap;
 use skep_base::nearest;
 
 use super::docker::{self, Rule};

@@ -1,6 +1,7 @@
 //! Asks nodes what they have at host paths and in volumes.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::units::human_size_3;
 use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;

@@ -1,6 +1,6 @@
 //! Engine API filters, and the lookup of the node `self`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::{Client, encode};
 use crate::error::CliError;

@@ -1,7 +1,8 @@
 //! Warns when a command leaves the swarm with exactly two managers, or with lost ones that
 //! still count towards its quorum.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::node::Node;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;

@@ -1,6 +1,7 @@
 //! The table of tasks: `service ps` and `node ps`.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::task::{LocalTasks, Task};

@@ -8,13 +8,13 @@
 //! project twice: with the recorded copy of the file, and without it. The project needs the file if the
 //! two results differ. The common case has no lost file, and loads nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
 use skep_base::base64;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::load::{Need, limits, remove_unused};
 use skep_compose::node::Node;
 use skep_compose::project::{Files, Project};

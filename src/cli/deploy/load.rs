@@ -1,13 +1,13 @@
 //! Runs the Compose loader on this machine's files, and prints its diagnostics.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use skep_base::collections::BTreeMap;
 use skep_compose::diagnostic::{Diagnostic, Diagnostics};
 use skep_compose::load::{self as loader, Need, STANDARD_INPUT, limits};
 use skep_compose::print::Format;

@@ -1,6 +1,7 @@
 //! The settings of one deploy, from the flags of `stack deploy` or of a `compose` command.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_compose::stack::ResolveImage;
 use skep_model::engine::project::ProjectFiles;
 use skep_model::revision::Revision;

@@ -1,10 +1,10 @@
 //! Identifies the revision of a folder, and keeps `compose up` in agreement with the project's record.
 //! `compose update --from` applies revisions.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_compose::node::Value;
 use skep_compose::project::Project;
 use skep_compose::stack::Stack;

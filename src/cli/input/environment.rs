@@ -4,7 +4,7 @@
 //! `export` is ignored. A value that is quoted, ends in white space or seems to have a comment gets
 //! a warning.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use super::text_file as text_input;
 use super::text_file::{ContentError, is_blank};

@@ -3,9 +3,9 @@
 //! On a terminal, each layer's line is redrawn in place. On a pipe, each status change prints a
 //! line, without sizes.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 
-use skep_base::collections::BTreeMap;
 use skep_base::escape;
 use skep_base::units::human_size;
 use skep_model::engine::stream::ProgressMessage;

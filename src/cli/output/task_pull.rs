@@ -1,6 +1,7 @@
 //! Formats the progress of the image pulls that tasks wait for, for attached commands.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::escape;
 use skep_model::engine::task::{PullStatus, Task};
 

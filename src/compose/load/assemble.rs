@@ -1,8 +1,7 @@
 //! Combines a project's files into one tree: merges them in order and resolves `include`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-
-use skep_base::collections::BTreeMap;
 
 use super::document::Document;
 use super::environment::Environment;

@@ -1,6 +1,6 @@
 //! Checks the rules that involve several keys: references, dependency cycles and conflicts.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::session::Session;
 use crate::node::{Node, Value};

@@ -2,9 +2,9 @@
 //!
 //! An invalid value stays in the tree, so that later steps do not also report it as missing.
 
+use std::collections::BTreeMap;
 use std::mem::take;
 
-use skep_base::collections::BTreeMap;
 use skep_model::problem::Problem;
 
 use super::kind::{self, Field, Kind, Parse};

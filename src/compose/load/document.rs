@@ -1,6 +1,6 @@
 //! Turns one parsed YAML document into interpolated nodes in long syntax.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::convert;
 use super::environment::Environment;

@@ -1,6 +1,6 @@
 //! Parses `.env`, `env_file` and `label_file`. These hold passwords, so no diagnostic quotes them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::interpolate::{Lookup, interpolate};
 use super::reader::Source;

@@ -1,9 +1,8 @@
 //! The variables for interpolation, and the `environment` and `labels` that services read from files.
 
 use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::dotenv::{self, Format};
 use super::reader::{Reader, Source};

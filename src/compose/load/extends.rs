@@ -1,8 +1,7 @@
 //! Resolves `extends`: merges each service into a copy of the service that it extends.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-
-use skep_base::collections::BTreeMap;
 
 use super::assemble::{ParsedFile, apply};
 use super::document::Document;

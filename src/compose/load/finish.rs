@@ -1,9 +1,9 @@
 //! Applies the rules of the schema that need the merged project: removes duplicates and empty
 //! values, fills in defaults, and checks for required keys.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::mem::take;
-
-use skep_base::collections::{BTreeMap, Entry};
 
 use super::kind::{self, Field, IfAbsent, Kind};
 use super::schema;
@@ -66,7 +66,7 @@ impl Finisher<'_> {
         let mut positions = BTreeMap::new();
         for item in take(items) {
             match key(&item).map(|key| positions.entry(key)) {
-                Some(Entry::Occupied(position)) => items[*position] = item,
+                Some(Entry::Occupied(position)) => items[*position.get()] = item,
                 Some(Entry::Vacant(position)) => {
                     position.insert(items.len());
                     items.push(item);

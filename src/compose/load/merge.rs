@@ -2,7 +2,7 @@
 //!
 //! A `logging` section with another driver replaces the earlier one.
 
-use skep_base::collections::Entry;
+use std::collections::btree_map::Entry;
 
 use super::kind::Kind;
 use crate::node::{Node, Value};
@@ -27,10 +27,10 @@ pub(super) fn merge(base: &mut Node, later: Node, kind: Kind) {
                 let is_logging = key == "logging";
                 match base.entry(key) {
                     Entry::Vacant(entry) => drop(entry.insert(later)),
-                    Entry::Occupied(entry) if is_logging && drivers_differ(entry, &later) => {
-                        *entry = later;
+                    Entry::Occupied(entry) if is_logging && drivers_differ(entry.get(), &later) => {
+                        *entry.into_mut() = later;
                     }
-                    Entry::Occupied(entry) => merge(entry, later, kind),
+                    Entry::Occupied(entry) => merge(entry.into_mut(), later, kind),
                 }
             }
         }

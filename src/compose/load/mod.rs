@@ -41,6 +41,7 @@ mod short;
 mod tests;
 mod yaml;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use assemble::{Assembler, ParsedFile};
@@ -52,7 +53,6 @@ pub use reduce::Need;
 use reduce::Reduction;
 pub use reduce::remove_unused;
 use session::Session;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use yaml::Content;
 
 use super::diagnostic::Diagnostics;

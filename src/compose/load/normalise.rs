@@ -1,6 +1,6 @@
 //! Makes explicit what the merged files imply: names, the default network and dependencies.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::session::Session;
 use super::short::mapping;

@@ -1,10 +1,10 @@
 //! Reads and decodes each file once, within the limits.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::text_file::{self, InvalidText};
 
 use super::limits;

@@ -4,7 +4,7 @@
 //! files, because it can decide a selected service's aliases, mode and node. No step reports an error
 //! in it, or in a definition that only skipped services use.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use super::Options;
 use crate::node::Node;

@@ -1,6 +1,7 @@
 //! The state that all loading steps share: the diagnostics, and the size of the project so far.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::nearest::nearest;
 use skep_model::problem::Problem;
 

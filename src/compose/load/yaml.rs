@@ -1,9 +1,9 @@
 //! Parses YAML into a tree in which aliases and merge keys are resolved.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use granit_parser::{ErrorKind, Event, Parser, ScanError, StrInput};
-use skep_base::collections::BTreeMap;
 use skep_model::problem::Problem;
 
 use super::limits;

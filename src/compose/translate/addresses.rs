@@ -1,8 +1,8 @@
 //! `ipv4_address`. The daemon repeats these checks, but only once the network exists.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_model::label;
 use skep_model::network::Subnet;
 

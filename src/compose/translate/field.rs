@@ -1,9 +1,9 @@
 //! Typed access to a project's values that records which keys were read.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use skep_base::collections::BTreeSet;
 use skep_base::duration::parse_positive_duration;
 use skep_base::units::{parse_cpus, parse_ram};
 use skep_model::engine::Labels;

@@ -23,9 +23,9 @@ mod unsupported;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_model::engine::Labels;
 use skep_model::label;
 use skep_model::name::Name;

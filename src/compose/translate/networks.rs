@@ -1,8 +1,8 @@
 //! Networks, a service's names on them, and its published ports.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::network::{Ipam, IpamConfig, NetworkCreate};
 use skep_model::engine::service::PortConfig;
 use skep_model::engine::task::NetworkAttachmentConfig;

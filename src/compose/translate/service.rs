@@ -1,6 +1,7 @@
 //! Assembles the spec of each service, and its dependencies.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::dependency::Condition;
 use skep_model::dependency::Dependency;
 use skep_model::engine::Driver;

@@ -6,7 +6,8 @@
 //! later authenticates with its certificate. Lookups stop once all nodes are alive, until the next
 //! start.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::time::{Span, Time};
 
 /// Delay before the first lookup. Nodes that kept their address are found by then.

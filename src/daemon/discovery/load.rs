@@ -4,9 +4,9 @@
 //! once a minute. It runs on the blocking pool, because it reads a file for each process.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_host::usage::memory;

@@ -3,9 +3,9 @@
 //! Such a worker gossips only while it has no session, to find managers that have moved. Otherwise
 //! it sends its load in the session. The other nodes start no round with its router's address.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_host::peers::Outbox;
 use skep_logic::mesh::{MeshRecord, MeshRecords};

@@ -20,11 +20,11 @@ mod load;
 mod metering;
 mod peers;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};

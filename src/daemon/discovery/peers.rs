@@ -1,8 +1,8 @@
 //! Chooses the peer addresses that a worker persists, so that it finds gossip after a restart.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_host::gossip::Member;
 

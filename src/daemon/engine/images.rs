@@ -1,10 +1,10 @@
 //! The operations that users perform on this node's images. Removals keep the images of tasks, and
 //! writes make room before and after.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::sync::atomic::AtomicBool;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::error_chain;
 use skep_host::images::{Credentials, ImageError, ImageStore, InUse, PullRequest};
 use skep_logic::image_gc::TaskUse;

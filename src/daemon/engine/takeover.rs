@@ -1,9 +1,9 @@
 //! Finds out which nodes still respond, before a restore or a takeover.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::{Clocks, DialError, Endpoint, ExpectedPeer, resolve, with_timeout};

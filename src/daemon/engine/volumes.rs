@@ -1,5 +1,6 @@
 //! Lists, creates, removes, exports and imports this node's volumes.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
@@ -7,7 +8,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::sync_channel;
 
 use skep_archive::{ArchiveError, Backup};
-use skep_base::collections::BTreeSet;
 use skep_base::error_chain;
 use skep_base::id::TaskId;
 use skep_host::data::DataStore;

@@ -1,6 +1,7 @@
 //! What the node reads from this host.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_base::time::Time;
 use skep_host::pki::Root;

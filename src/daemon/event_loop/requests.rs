@@ -1,9 +1,9 @@
 //! Serves the requests of API threads from the node's state, or turns them into its inputs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_host::net::address;
 use skep_logic::command::Command;

@@ -4,11 +4,11 @@
 //! One thread sleeps until `/dev` changes, and exists only while a task has a device. The checks run
 //! on the event loop, because they read only `/dev` and the exec root, which are in memory.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use async_io::Timer;
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_host::runtime::{DeviceSource, Runtime, is_device_missing};
 use skep_logic::worker::io::{Input, Outcome};

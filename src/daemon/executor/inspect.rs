@@ -1,8 +1,8 @@
 //! Collects what `inspect` shows of a container beyond the worker's state.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Wall;
 use skep_host::data::volume::Volumes;

@@ -11,8 +11,8 @@
 //! queues are bounded by the number of tasks.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 
 /// Maximum concurrent container creations. Unpacking an image saturates a small core.

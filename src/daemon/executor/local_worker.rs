@@ -2,9 +2,9 @@
 //!
 //! It needs neither credentials nor the Raft log, so a locked manager runs it too.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_host::net::address;

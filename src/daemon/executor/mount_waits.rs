@@ -5,11 +5,11 @@
 //! The wait has no time limit. After a reboot, a waiting task keeps the state Running and shows the
 //! wait as its error.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_logic::worker::io::{Input, Outcome};
 use skep_os::mount_table;

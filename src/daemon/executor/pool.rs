@@ -5,11 +5,11 @@
 //! those queues.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use skep_archive::mounts::Mounted;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::Time;
 use skep_host::images::Lease;

@@ -7,6 +7,7 @@
 //! exponential backoff or when a new one arrives. A proxy that exits soon after starting is
 //! restarted with the same backoff. A proxy that is only slow rejects no task, and is retried sooner.
 
+use std::collections::BTreeSet;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -14,7 +15,6 @@ use std::thread::{Builder, JoinHandle};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use skep_base::collections::BTreeSet;
 use skep_base::error_chain;
 use skep_host::dataplane::{Dataplane, DataplaneConfig, DataplaneError};
 use skep_host::net::Net;

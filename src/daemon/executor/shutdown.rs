@@ -1,11 +1,11 @@
 //! Stops containers for a host shutdown, without the worker.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_channel::Receiver;
 use async_io::Timer;
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_host::runtime::{DiscoveredState, ExitEvent, RuntimeError};
 use skep_model::data_name::DataName;

@@ -1,7 +1,8 @@
 //! The users and managers that wait for the results of commands, and the encoding of forwarded ones.
 
+use std::collections::BTreeMap;
+
 use async_channel::Sender;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::WireError;

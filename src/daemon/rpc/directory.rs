@@ -1,10 +1,10 @@
 //! The directory shared by the event loop and the RPC thread: manager addresses, the
 //! current leader and unverified hints.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::Time;
 use skep_model::cluster::Fence;

@@ -28,6 +28,7 @@ mod session;
 mod thread;
 mod watch;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -36,7 +37,6 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 use async_channel::Sender;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::sync::Mutex;

@@ -2,9 +2,9 @@
 //! users' requests for tokens and roots.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::time::Span;

@@ -3,7 +3,8 @@
 //!
 //! Dropping [`LeaderSessions`] closes all sessions, and the workers find the next leader.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::Outbox;

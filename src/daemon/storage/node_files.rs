@@ -1,11 +1,11 @@
 //! The state files with which a restarted node finds its cluster: manager addresses, gossip keys
 //! and peers, the host's own subnets, and the virtual IPs of services.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::id::NodeId;
 use skep_host::pki::Credentials;

@@ -3,12 +3,12 @@
 //! The kernel cannot cancel such a call, so it runs on its own thread and the caller stops waiting.
 //! Calls on one path run one at a time, which limits the hung threads to one for each path.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Condvar, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;

@@ -1,13 +1,13 @@
 //! Reports what this node has at a host path or in a volume, so that a client can choose a node,
 //! and which volumes are in use.
 
+use std::collections::BTreeSet;
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeSet;
 use skep_base::time::Wall;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume::KIND_BROKEN_LINK;

@@ -1,5 +1,6 @@
 //! Identifies the content of a small file or directory, such as a service's configuration.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
@@ -8,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK, S_IFMT};
 use ring::digest::{Context, SHA256};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::edits::DIRECTORY;
 use skep_model::engine::volume::DataVersion;
 

@@ -1,10 +1,9 @@
 //! Measures the files of a volume or of a writable layer.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-
-use skep_base::collections::BTreeSet;
 
 /// The total length of the files below `root`, as Docker counts it: without directories, and each
 /// hard-linked file once. Follows no symbolic link, and skips what it cannot read.

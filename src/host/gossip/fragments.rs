@@ -3,7 +3,8 @@
 //! A message's fragments have consecutive counters, so the first counter identifies the message. An
 //! incomplete message is dropped after [`REASSEMBLY_TIMEOUT`]; gossip retransmits.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::time::{Span, Time};
 
 use super::MESSAGE_BYTES_MAX;

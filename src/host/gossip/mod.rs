@@ -15,6 +15,7 @@
 //! This module does not decide whether a node is Down, and does not interpret addresses or routes.
 //! Each node is reported once, by its newest live generation.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
@@ -24,7 +25,6 @@ use std::thread::JoinHandle;
 use async_channel::Receiver;
 use async_io::Async;
 use nix::sys::socket::SockType;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::time::Time;
 use skep_os::clock::Clock;
 use skep_os::reactor::Socket;

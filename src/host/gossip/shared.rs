@@ -1,11 +1,11 @@
 //! State shared between the gossip thread and its owner.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, bounded};
 use chitchat::ChitchatId;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::sync::Mutex;
 use skep_base::time::{Span, Time};
 

@@ -4,13 +4,13 @@
 //! Invariant: sending and receiving never return an error, because an error from `recv_from` would
 //! terminate the gossip loop. Failed datagrams are counted and dropped.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use chitchat::{Chitchat, ChitchatId};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_os::reactor::Socket;
 use tokio::net::{Boxed, Datagram};

@@ -62,7 +62,7 @@ mod tests {
     fn matches_a_reference_set() {
         let mut rng = skep_base::rng::Rng::new(1);
         let mut window = ReplayWindow::default();
-        let (mut seen, mut highest) = (skep_base::collections::BTreeSet::new(), 0);
+        let (mut seen, mut highest) = (std::collections::BTreeSet::new(), 0);
         for _ in 0..20_000 {
             let counter = highest / 2 + rng.below(highest / 2 + 200);
             let expected = counter + WIDTH > highest && !seen.contains(&counter);

@@ -1,8 +1,8 @@
 //! The progress of the pulls that this node runs for tasks. It exists only in memory.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_model::engine::task::PullStatus;
 use skep_model::image::report::PullEvent;
 

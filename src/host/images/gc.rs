@@ -4,12 +4,12 @@
 //! under the lock, after the leases are read. Container creation takes a lease, writes its
 //! directory and then drops the lease, so one of the two checks always sees it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::image::digest::Digest;
 use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;

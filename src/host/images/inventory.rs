@@ -1,11 +1,11 @@
 //! What this node can serve to other nodes. No call reads or hashes a blob: the receiver
 //! verifies what it gets.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
 

@@ -1,6 +1,7 @@
 //! Unpacked layers. Each is built in `tmp`, synced and renamed, so a published layer is always
 //! complete.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
@@ -8,7 +9,6 @@ use std::path::Path;
 
 use log::warn;
 use nix::unistd::syncfs;
-use skep_base::collections::BTreeSet;
 use skep_base::io_error::ignore_not_found;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::LayerRecord;

@@ -4,11 +4,11 @@
 //! Docker's `manifest.json` lists one platform per image and has no manifest, so one is generated.
 //! It is used for the images that `index.json` omits or describes differently.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::reflect::json_keys;
 use skep_model::image::digest::Digest;
 use skep_model::image::reference::Reference;

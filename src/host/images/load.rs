@@ -8,12 +8,12 @@
 //! the other nodes. Every file is verified by its digest, and no image is tagged unless all are
 //! valid.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 
 use skep_archive::decompress;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::image::digest::Digest;
 use skep_model::image::record::LayerRecord;
 use skep_model::image::reference::Reference;

@@ -3,8 +3,9 @@
 //! A document's type is determined from its fields; ambiguous documents are rejected. Keys match in
 //! any case, as in Docker: an image that spells `User` as `user` must not run as root.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
-use skep_base::collections::BTreeMap;
 use skep_model::engine::reflect::json_keys;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

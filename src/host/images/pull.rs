@@ -1,10 +1,10 @@
 //! Pulls an image from other nodes or its registry: first the documents, then the missing layers,
 //! and finally the record and names.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use skep_base::collections::BTreeMap;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

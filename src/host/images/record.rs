@@ -3,11 +3,11 @@
 //! `skep_os::disk::state_file` writes and verifies the files. The encoding of the `Stored*` types is
 //! frozen: any change needs a new version.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

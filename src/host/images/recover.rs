@@ -1,12 +1,12 @@
 //! Loads the store's state files at startup and recovers corrupt ones: records from the image's
 //! blobs, names from the backup. An unrecoverable file is renamed and logged.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use log::{error, warn};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::io_error::ignore_not_found;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::LayerRecord;

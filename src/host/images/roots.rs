@@ -8,10 +8,10 @@
 //! removal. Earlier releases ignore it. At startup, stale entries are therefore dropped, and missing
 //! ones are derived from the names and records.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use log::{error, warn};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;

@@ -11,13 +11,13 @@
 //! unnamed. With `oci-archive:`, skopeo finds only OCI manifests by name, not those in Docker's
 //! format. `skep/hello` cannot be saved, because every node builds its own.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
 use skep_archive::{Kind, header};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;

@@ -1,10 +1,10 @@
 //! Reads an image archive into `tmp`. Entries come in any order, so every file is staged and hashed
 //! before any is interpreted.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 
 use skep_archive::{Kind, TarStream, decompress};
-use skep_base::collections::BTreeMap;
 use skep_model::image::digest::Digest;
 
 use super::blobs::{self, BlobWriter, Staged};

@@ -2,6 +2,7 @@
 //!
 //! Images are added by `pull`, `load` and `hello`, and removed by `gc`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,6 @@ use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Instant;
 
 use log::warn;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::sync::Mutex;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

@@ -7,6 +7,7 @@
 //! a few buffers and the list of directory times.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -20,7 +21,6 @@ use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat, write};
 use rustix::fs::{XattrFlags, setxattr};
 use skep_archive::metadata::{Fidelity, Metadata, remove_xattrs, set_mtime};
 use skep_archive::{Entry, Kind, TarStream, decompress, descriptor_path, is_acl};
-use skep_base::collections::BTreeMap;
 use skep_model::image::digest::Digest;
 use skep_os::tree::remove_tree;
 

@@ -1,5 +1,6 @@
 //! Selects and validates a node's listen and advertise addresses.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,7 +11,6 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket,
     sockopt,
 };
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::error_code::{CodedError, ErrorCode};
 use skep_model::host_network::is_public;
 use skep_model::network::Subnet;

@@ -25,9 +25,9 @@
 //! host's firewall. While a firewall blocks task traffic, open flows stall. If it starts to block
 //! while the daemon is down, new flows fail too.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use skep_base::collections::BTreeSet;
 use skep_model::protocol::route::{DirectRoutes, DirectState, RouteTable};
 
 use super::table::is_task_route;

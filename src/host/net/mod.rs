@@ -50,6 +50,7 @@ mod sysctl;
 mod table;
 mod tunnel_routes;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -65,7 +66,6 @@ pub use names::Names;
 pub use netns::{enter_or_create, unpin};
 pub(crate) use nft::NftError;
 pub(crate) use ruleset::{NetState, render, render_teardown};
-use skep_base::collections::BTreeSet;
 use skep_base::id::{NetworkId, TaskId};
 use skep_base::sync::Mutex;
 use skep_model::network::{Connectivity, Subnet};

@@ -12,9 +12,9 @@
 //! Traffic between tasks is not translated, so a server bound to one network stays unreachable from
 //! the others. The table is deleted with the namespace.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeSet;
 use skep_model::network::Connectivity;
 use skep_model::service::{Port, Protocol};
 

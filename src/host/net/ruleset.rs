@@ -26,10 +26,10 @@
 //! tasks are local, a conntrack mark diverts the replies, so that the proxy can restore the virtual
 //! IP as their source. [`direct`] takes most such traffic past the proxy.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeSet;
 use skep_model::network::{Connectivity, Subnet};
 use skep_model::protocol::tunnel::MESH_PORT;
 

@@ -1,11 +1,11 @@
 //! Maintains the nft table and the guard routes, which are `unreachable` routes that cover each
 //! cluster subnet. The whole table can be rebuilt from the kernel's interfaces and routes.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::thread;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_model::network::{Connectivity, Subnet};
 use skep_os::failpoint;

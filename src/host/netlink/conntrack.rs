@@ -1,9 +1,9 @@
 //! Counts the flows that the kernel tracks (ctnetlink).
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use nix::libc::AF_INET;
-use skep_base::collections::BTreeSet;
 
 use super::{DUMP, REQUEST, Request, Result, Socket, attributes};
 

@@ -5,11 +5,11 @@
 //! an old one. At a node's own limit the new connection is closed instead, and the node redials.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_model::protocol::peer::CallOrigin;

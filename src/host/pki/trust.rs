@@ -1,11 +1,11 @@
 //! The node's trust store: root CAs, removed nodes and demoted managers. Shared by all connections.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, UnixTime};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::sync::RwLock;
 use skep_base::time::Wall;

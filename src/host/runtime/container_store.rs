@@ -4,12 +4,12 @@
 //! writable layer and the log through it. The last task to be removed deletes the directory and the
 //! container's anonymous volumes.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Wall;
 use skep_os::tree::remove_tree;

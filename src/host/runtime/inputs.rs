@@ -1,8 +1,8 @@
 //! The plain values from which the runtime creates a container.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::lease::ShimLease;

@@ -1,5 +1,6 @@
 //! Validates the user's mounts against this host and converts them to OCI bundle mounts.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
@@ -8,7 +9,6 @@ use nix::libc;
 use nix::sys::stat::{Mode, fchmod};
 use serde_json::{Value, json};
 use skep_archive::mounts::resolve;
-use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;

@@ -12,6 +12,7 @@
 //!
 //! A paused task's health checks are skipped, and an `exec` in it is refused after 3 s.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -22,7 +23,6 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde_json::Value;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;

@@ -4,11 +4,11 @@
 //! creates a new node even if the numbers are the same, and `/dev` does not reuse inodes. A new mode,
 //! a new owner or a new link leaves the node as it is.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeSet;
 use skep_base::id::TaskId;
 use skep_base::io_error::if_exists;
 use skep_model::service::Device;

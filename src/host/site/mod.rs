@@ -10,6 +10,7 @@ pub mod fuzz;
 pub mod private_file;
 mod seal;
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use ring::aead::NONCE_LEN;
-use skep_base::collections::BTreeMap;
 use skep_model::address::RPC_PORT;
 use skep_model::site::file::SiteKey;
 use skep_model::site::{Answer, Instance, Message, Question, Standing};

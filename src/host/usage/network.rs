@@ -1,8 +1,8 @@
 //! Reads the interface counters of a container's network namespace.
 
+use std::collections::BTreeMap;
 use std::fs;
 
-use skep_base::collections::BTreeMap;
 use skep_model::engine::stats::NetworkStats;
 
 use super::kernel_file::{number, read};

@@ -14,9 +14,9 @@
 pub(crate) mod fixed;
 pub mod subnets;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, ServiceId};
 use skep_model::container;
 use skep_model::network::{GWBRIDGE, Network};

@@ -11,7 +11,8 @@
 #[cfg(test)]
 mod tests;
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_model::event::{Event, Kind, Scope};
 use skep_model::node::{Node, NodeState};

@@ -1,9 +1,9 @@
 //! The state that the data rules read: a store, the nodes' liveness, and the changed records.
 
 use std::cell::OnceCell;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::name::Name;

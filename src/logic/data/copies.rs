@@ -1,7 +1,8 @@
 //! The copies of a volume or bind source: which exist, whether the claimed one is safe to use, and
 //! how the claims pass from one to another.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::node::Node;

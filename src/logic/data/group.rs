@@ -6,7 +6,8 @@
 //! A tool that mounts the folders of other projects, as in `/opt/stacks`, takes them along if it
 //! moves. They do not take it along, and so do not join each other through it.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::label;

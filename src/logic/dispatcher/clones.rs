@@ -4,9 +4,9 @@
 //! restarted. Its old session is about to time out, so the new one replaces it immediately. A clone
 //! is detected only when an earlier daemon connects again. The first machine then keeps the session.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::Node;

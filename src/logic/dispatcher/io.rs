@@ -1,8 +1,8 @@
 //! The dispatcher's inputs and outputs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::cluster::Fence;

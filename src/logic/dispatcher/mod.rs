@@ -14,7 +14,8 @@ mod node_log;
 mod session;
 mod task_log;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::address::{advertised_or_source, stored_address};

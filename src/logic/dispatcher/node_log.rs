@@ -1,7 +1,8 @@
 //! The leader's log lines about the state of nodes.
 
+use std::collections::BTreeMap;
+
 use log::Level;
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::Time;
 use skep_model::node::NodeState;

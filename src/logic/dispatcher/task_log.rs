@@ -1,7 +1,8 @@
 //! The leader's log lines about tasks that failed or moved, derived from the store's change feed.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use log::Level;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId};
 use skep_base::time::{Span, Time};
 use skep_model::node::{Availability, Node};

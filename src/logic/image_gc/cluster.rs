@@ -1,6 +1,7 @@
 //! A manager's part of image collection: which of a node's images the cluster still needs.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_model::image::collection::{ImageNames, ImageUses};
 use skep_model::image::digest::Digest;

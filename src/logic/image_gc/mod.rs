@@ -13,9 +13,9 @@ pub mod cluster;
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::ServiceId;
 use skep_base::units::human_size_3;
 use skep_model::image::collection::{DiskSpace, ImageUses, LocalImage};

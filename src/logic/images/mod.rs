@@ -15,7 +15,8 @@ pub mod standby;
 pub mod tags;
 pub mod turns;
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_model::image::inventory::{HeldImage, Inventory};
 use skep_model::image::reference::Reference;

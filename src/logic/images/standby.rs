@@ -6,8 +6,8 @@
 //! after a later change of the services or nodes. A metered worker gets no image that it does not run.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_model::image::reference::Reference;
 use skep_model::node::{Availability, Node, NodeState};

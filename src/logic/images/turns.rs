@@ -5,7 +5,8 @@
 //! A node stops waiting for a turn that makes no progress. A worker behind another router serves
 //! only what no other node has.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::{Node, Platform};
@@ -165,7 +166,7 @@ mod tests {
                 admitted.extend(turns.admit(at(0), &mut waiter, &copies).ok().zip(Some(waiter)));
             }
             let first = |(it, _): &(Admission, _)| it.sources.first().copied();
-            let sources: skep_base::collections::BTreeSet<_> =
+            let sources: std::collections::BTreeSet<_> =
                 admitted.iter().filter_map(first).collect();
             rounds.push((admitted.len(), sources.len()));
             for (admission, waiter) in admitted {

@@ -1,6 +1,7 @@
 //! Removes registry credentials together with the last service that uses them.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::time::Wall;
 use skep_model::entry::{Change, ENTRY_CHANGES_MAX};
 use skep_model::object::ObjectId;

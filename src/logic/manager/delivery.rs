@@ -7,7 +7,8 @@
 //!
 //! **Invariant:** a node receives only what one of its own unfinished tasks uses.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;

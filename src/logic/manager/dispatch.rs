@@ -7,9 +7,9 @@
 //! so long that one of those entries abandons its task and starts a replacement.
 
 use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_model::cluster::Fence;

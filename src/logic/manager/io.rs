@@ -4,7 +4,8 @@
 //! withholds anything that must wait for a disk: it emits the [`Output::Reply`] to a write only
 //! after a quorum has persisted the entry, and a vote only after it is persisted locally.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Time;
 use skep_model::load::NodeLoad;

@@ -5,7 +5,8 @@
 //! Certificates are handled elsewhere. A node becomes a member only after reporting its manager
 //! address.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Span};
 use skep_model::node::{Node, Role};

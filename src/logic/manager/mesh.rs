@@ -6,7 +6,8 @@
 //! There is no batching here, because reports are already committed in batches and each entry
 //! yields at most one message per node.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_model::dispatcher;
 use skep_model::network::{Connectivity, Network};

@@ -48,8 +48,8 @@ pub mod wire;
 mod write;
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, ServiceId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Span, Time};

@@ -1,6 +1,7 @@
 //! Adds, updates and removes nodes, and tracks their sessions and health.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::encoding::schema;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};

@@ -8,9 +8,9 @@
 //!
 //! **Invariant:** a report is retained until it is committed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::entry::Change;

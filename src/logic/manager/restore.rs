@@ -1,7 +1,8 @@
 //! The leader's part of recovering from a store that is older than its nodes
 //! ([`crate::restore`]).
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::{NodeId, ResourceId, ServiceId};
 use skep_base::time::Now;
 use skep_model::cluster::Fence;

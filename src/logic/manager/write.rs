@@ -1,9 +1,9 @@
 //! The leader's write path: proposes entries, applies them to the planned store, and tracks them
 //! until they commit.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema;
 use skep_base::encoding::wire::CodecError;

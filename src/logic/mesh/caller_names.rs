@@ -9,9 +9,9 @@
 //!
 //! The table has an entry only where the answer differs from the network's.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, ServiceId};
 use skep_model::label;
 use skep_model::protocol::route::{Backend, caller_name};

@@ -3,9 +3,9 @@
 //! A task also resolves by the first label of its hostname, and case does not matter. `localhost`
 //! and names that are invalid in DNS do not resolve.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NetworkId;
 
 use crate::template::{self, Context};

@@ -8,10 +8,10 @@
 //! **Invariant:** records are hints. A node trusts only local state for its own tasks, and refuses
 //! connections to a task that is out of rotation, however stale the sender's records are.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::time::Span;

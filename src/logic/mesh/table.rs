@@ -1,9 +1,9 @@
 //! Builds a node's proxy route table from local task state and the leader's mesh records.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_model::protocol::route::{
     BACKENDS_MAX, Backend, DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, ListenKey, Listener,

@@ -4,7 +4,8 @@
 //! A manager takes it for a cold start when it finds a leader after its own start, or after a long
 //! time without one. Every manager keeps track, because the first leader may not last.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::node::NodeState;

@@ -1,6 +1,7 @@
 //! A node's inputs and outputs, and what it reads from its host.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Time;
 use skep_model::data_name::DataName;

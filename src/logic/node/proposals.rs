@@ -4,10 +4,10 @@
 //! request id, and is retried while there is no leader. A leader change therefore causes a delay
 //! and not an error. A command fails early only if the quorum is lost and no leader has received it.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::{Span, Time};
 use skep_model::node::{Availability, Role};

@@ -1,6 +1,7 @@
 //! Explains quorum to users: why a cluster has no leader, and why a manager may not leave.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::address::host_of;

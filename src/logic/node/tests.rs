@@ -1,6 +1,7 @@
 //! Tests of one node whose log writes succeed at once. The simulator covers clusters.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{ClusterId, NodeId, RequestId};
 use skep_base::time::{Now, Span, Time, Wall};

@@ -8,7 +8,8 @@
 //! **Invariant:** of a replicated job's run, at most `max_concurrent` slots hold a wanted,
 //! unfinished task, and every slot is below `total`.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Wall};
 use skep_model::service::{JobStatus, Mode, Service};

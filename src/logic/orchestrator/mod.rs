@@ -28,7 +28,8 @@ mod transaction;
 mod update;
 mod volumes;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_model::service::{Mode, Service};

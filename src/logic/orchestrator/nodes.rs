@@ -32,9 +32,9 @@
 //! is unassigned or on a `Ready` node, and at most one more is on a `Down` or `Unknown` node. An
 //! outdated or moving task exists in addition only until its replacement runs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_model::node::{Availability, Node, NodeState};

@@ -1,8 +1,8 @@
 //! Replicated services: as many slots as replicas.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;

@@ -8,7 +8,8 @@
 //! job and may overlap a run. A manager that starts from an old disk image makes one run for the
 //! times that it does not remember. Between runs, a schedule causes no polling and no disk write.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::time::{Span, Time, Wall};
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;

@@ -3,9 +3,9 @@
 //! It makes no decisions, and yields no changes if nothing differs. Nodes are scanned only when a
 //! task needs one. The slot index is cached until a task changes.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::encoding::wire::WireError;
 use skep_base::id::{NodeId, ResourceId, ServiceId, TaskId};

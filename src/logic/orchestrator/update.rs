@@ -7,7 +7,8 @@
 //!
 //! A slot whose new task finds no node is parked, and does not count toward the parallelism.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_model::label;

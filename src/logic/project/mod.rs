@@ -9,7 +9,8 @@ mod interrupted;
 mod relocation;
 mod standby;
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::{

@@ -3,7 +3,8 @@
 //! The groups on one node share one standby, and so one instant. Existing standbys stay as they are,
 //! and the first one on each node takes the groups that have none.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::{LeftOut, ProjectStandby};

@@ -12,8 +12,9 @@
 //! the reserve is spent and the manager restarts before it has space, it mistakes itself for an old
 //! image and holds services without need.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::Since;
 use skep_base::encoding::wire::{self, Kind};
 use skep_base::id::{NodeId, ResourceId, ServiceId};

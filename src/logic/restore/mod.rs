@@ -31,8 +31,9 @@ pub mod takeover;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema::Advisory;
 use skep_base::encoding::wire::{CodecError, parse_frame};

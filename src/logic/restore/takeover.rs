@@ -3,7 +3,8 @@
 //! A takeover has no state of its own. It forces a new cluster or restores a backup, and then
 //! promotes standbys. [`plan`] derives the remaining promotions from the store.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema;
 use skep_base::id::{NodeId, ResourceId};

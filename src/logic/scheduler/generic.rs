@@ -1,6 +1,7 @@
 //! Accounting of generic resources, both counted and named (swarmkit `api/genericresource`).
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::resource::Generic;
 use skep_model::task::Task;
 

@@ -1,8 +1,8 @@
 //! Per-node resource accounting.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::ServiceId;
 use skep_model::node::{Node, NodeState};
 use skep_model::resource::Generic;

@@ -4,7 +4,8 @@
 //! what it reports as available, less a reserve and less what its starting tasks have yet to use. A
 //! node that reports no load is assumed to have room.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NodeId, ServiceId};
 use skep_model::load::{DiskState, NodeLoad};
 

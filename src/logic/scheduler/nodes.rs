@@ -5,9 +5,9 @@
 //! store. Applying an effect twice changes nothing.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::Wall;
 use skep_model::load::NodeLoad;

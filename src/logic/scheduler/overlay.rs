@@ -4,8 +4,8 @@
 //! nodes; each further one rechecks only the node chosen last.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, ServiceId, TaskId};
 use skep_base::time::Wall;
 use skep_model::node::Availability;

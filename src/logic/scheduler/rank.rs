@@ -1,7 +1,8 @@
 //! Ranks nodes as Swarm does, grouped into branches by placement preference and kept sorted while
 //! tasks are placed (swarmkit `scheduler/decision_tree.go`, `nodeset.go`).
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_model::node::Node;
 

@@ -8,7 +8,8 @@
 //!
 //! **Invariant:** nothing is written unless a step is due.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::protocol::peer::CertificateId;

@@ -5,10 +5,10 @@
 //!
 //! **Invariant:** a machine founds no cluster within [`SETTLE_TIME`] of any member's answer.
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::ClusterId;
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};

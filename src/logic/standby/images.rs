@@ -4,7 +4,8 @@
 //! image is reported, but the store does not record it. It therefore prevents no failover, after
 //! which the node tries to fetch the image again.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::time::{Span, Time};
 use skep_model::problem::Problem;
 use skep_model::standby::Summary;

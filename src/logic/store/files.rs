@@ -1,6 +1,7 @@
 //! Resolves references to secrets, configs and registry credentials.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::payload::PayloadKind;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Key, TASK_FILES_BYTES_MAX};

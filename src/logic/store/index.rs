@@ -6,8 +6,7 @@
 //! **Invariant:** no key maps to an empty set.
 
 use std::borrow::Borrow;
-
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Index<K, V>(BTreeMap<K, BTreeSet<V>>);

@@ -17,10 +17,10 @@ mod stored;
 mod tests;
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };

@@ -22,7 +22,8 @@ mod coordinator;
 pub mod io;
 mod phase;
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;

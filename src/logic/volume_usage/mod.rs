@@ -4,7 +4,8 @@ pub mod problems;
 pub mod removal;
 mod warnings;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;

@@ -1,7 +1,8 @@
 //! Why services need the user: they are held, a run has failed, or their data is missing, outdated or split.
 //! Every command and page that reports this uses these texts.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::problem::{Problem, argument};

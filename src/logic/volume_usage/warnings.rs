@@ -1,6 +1,7 @@
 //! Warnings about the data of a service that is being created or updated.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::label;

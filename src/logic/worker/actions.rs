@@ -1,9 +1,9 @@
 //! Issues the next action for each task and handles the outcomes of finished actions.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, TaskId};
 use skep_base::time::Now;
 use skep_model::cluster::Fence;

@@ -20,9 +20,9 @@
 //! them on the released address.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::object::Meta;

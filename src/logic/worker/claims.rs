@@ -4,7 +4,8 @@
 //! still say that it should run. After a restart without a leader, only the claim keeps that task
 //! from the data. Other tasks that use the data wait, because the claim no longer applies to them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::local_data::parse_volume_name;

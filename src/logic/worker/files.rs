@@ -11,7 +11,8 @@
 //! below feature level 3 ignore references to files, so `Task::required_level` keeps such tasks off
 //! them.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 use skep_base::time::Now;
 use skep_model::problem::Problem;

@@ -4,7 +4,8 @@
 //! A *local stop* belongs to a Compose container, and so also holds that container's later tasks.
 //! It ends with a local start, and when a manager restarts or recreates the container.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::TaskId;
 use skep_base::time::{Now, Wall};
 use skep_model::problem::Problem;

@@ -59,9 +59,9 @@ mod task_machine;
 mod tests;
 mod writers;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::cluster::Fence;

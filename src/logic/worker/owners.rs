@@ -5,9 +5,9 @@
 //! owner's firewall rules stay through its restarts. With one, only the rules of iptables-legacy
 //! stay.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Now;
 use skep_model::name::Name;

@@ -3,7 +3,8 @@
 //! The counts live in memory only. They are kept on the worker because it sees each termination
 //! exactly once, with or without a manager.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 
 use super::task_machine::TaskMachine;

@@ -13,9 +13,9 @@
 //! a large deploy quadratic. Rebuilds for changes that can wait are therefore rate-limited
 //! ([`Urgency`]). The limit allows bursts, so it does not delay a single change.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::network::{Connectivity, Network};

@@ -5,9 +5,9 @@
 //! the node was down, and a recreated service has new slots. A stale task record could also restart
 //! the old task after a power cut.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Now;
 use skep_model::data_name::DataName;

@@ -1,6 +1,6 @@
 //! Engine API types for the containers of tasks: the list and the inspection.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::container_spec::{DeviceMapping, HealthConfig, Mount, Ulimit};
 use super::image::GraphDriver;

@@ -1,6 +1,6 @@
 //! Images as the Engine API shows them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::container_spec::HealthConfig;
 use super::{Empty, Labels, engine};

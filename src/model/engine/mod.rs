@@ -35,8 +35,9 @@ pub mod upgrade;
 pub mod usage;
 pub mod volume;
 
+use std::collections::BTreeMap;
+
 use serde::Serializer;
-use skep_base::collections::BTreeMap;
 
 use crate::problem::Details;
 

@@ -1,6 +1,6 @@
 //! Networks as the Engine API shows them: one shape in lists, another inside a task.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::{Driver, Labels, Version, engine};
 

@@ -1,7 +1,8 @@
 //! Describes JSON types at run time, for the decoder and for `--format` templates.
 
+use std::collections::BTreeMap;
+
 use serde::de::IgnoredAny;
-use skep_base::collections::BTreeMap;
 
 /// A value that can be inspected and filled in without knowing its type.
 pub trait Reflect {

@@ -1,6 +1,6 @@
 //! The responses of `GET /containers/{id}/stats` and `GET /containers/{id}/top`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::engine;
 

@@ -1,6 +1,6 @@
 //! Engine API types for host and version information.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::state::Membership;
 use super::swarm::Swarm;

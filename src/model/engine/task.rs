@@ -19,7 +19,7 @@ engine! {
         always {
             hostname: String,
             /// The names of the tasks' services, by ID.
-            services: skep_base::collections::BTreeMap<String, String>,
+            services: std::collections::BTreeMap<String, String>,
             tasks: Vec<Task>,
         }
     }

@@ -1,6 +1,6 @@
 //! Volumes as the Engine API shows them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::standby::Standby;
 use super::state::CopyNodeState;

@@ -1,9 +1,9 @@
 //! The types with which a node decides which images to remove.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeSet;
 
 use super::digest::Digest;
 

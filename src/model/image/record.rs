@@ -1,7 +1,8 @@
 //! An image in a node's store. The encodings of its layers and its configuration are frozen.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 
 use super::digest::Digest;
 use super::platform::Platform;

@@ -3,8 +3,9 @@
 //! The leader records a digest when it takes an image from a worker. A worker that later loads
 //! another image under the tag therefore does not change what other nodes run.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::ServiceId;
 

@@ -4,7 +4,7 @@
 //! service would get another image. A service is still pinned to the index where possible, because
 //! a standby may have another architecture.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
 
 use super::digest::Digest;
 use super::platform::Platform;

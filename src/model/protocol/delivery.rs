@@ -2,10 +2,10 @@
 //!
 //! **Invariant:** `Debug` never shows their data.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::id::{ConfigId, SecretId};
 
 use crate::payload::{FileRef, PayloadKind};

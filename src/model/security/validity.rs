@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn renewal_is_spread_between_50_and_80_percent() {
         let validity = Validity::from_base(BUILD, Span(1_000_000));
-        let points: skep_base::collections::BTreeSet<u64> =
+        let points: std::collections::BTreeSet<u64> =
             (0..1_000).map(|seed| validity.renewal_age(seed).0).collect();
         assert!(points.first().is_some_and(|first| (500_000..520_000).contains(first)));
         assert!(points.last().is_some_and(|last| (780_000..=800_000).contains(last)));

@@ -2,10 +2,10 @@
 //!
 //! The shapes follow the Engine API's `ServiceSpec`; units are in the names or the types.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::{ConfigId, NetworkId, SecretId, ServiceId};
 use skep_base::time::{Span, Wall};

@@ -1,9 +1,9 @@
 //! Container options that `docker run` has and Docker's services lack.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::schema::{Advisory, Since};
 
 use super::sharing::Sharing;

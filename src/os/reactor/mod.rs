@@ -15,6 +15,7 @@
 //! with another `block_on`, because nothing would poll them.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::{pending, poll_fn};
 use std::io::{self, IoSlice, Read};
 use std::os::fd::AsFd;
@@ -28,7 +29,6 @@ use async_io::{Async, Timer};
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use smol::io::{AsyncRead, AsyncWrite};
 

@@ -5,12 +5,12 @@
 //! stops accepting and exits after its last connection. If either dies midway, the other carries
 //! on.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
 use nix::sys::epoll::EpollFlags;
-use skep_base::collections::BTreeMap;
 use skep_model::protocol::control::parts::{Reassembler, changes};
 use skep_model::protocol::control::{
     HANDOVER_SOCKETS_MAX, Hello, Identity, Message, RefusalReason, Shutdown, SocketHandover,

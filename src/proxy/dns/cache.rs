@@ -3,9 +3,9 @@
 //! The key is [`QueryKey`], so a response is only served for an identical query. When the cache is
 //! full, the entry that expires first is evicted.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 
 use super::message;

@@ -16,11 +16,10 @@ mod servers;
 mod tests;
 mod upstream;
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
-
-use skep_base::collections::BTreeMap;
 
 use self::cache::{Cache, QueryKey};
 use self::connections::Connection;

@@ -1,8 +1,8 @@
 //! Resolves cluster names from the routing table. A task sees only the names on its own networks.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, TaskId};
 use skep_model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,

@@ -1,11 +1,11 @@
 //! Selects upstream DNS servers from the host's or a service's list, and remembers which one last
 //! responded.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use skep_base::collections::BTreeMap;
 use skep_host::net::NAMESERVERS_DEFAULT;
 
 use super::PORT;

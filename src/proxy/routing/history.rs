@@ -4,7 +4,8 @@
 //! A replica is no replacement. If a switch fails, a node still reaches its own replicas, and its
 //! connections to the others must continue afterwards.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 use skep_model::protocol::route::{OverlayKey, OverlayRoute, RouteTable};
 

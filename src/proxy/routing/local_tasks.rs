@@ -1,8 +1,8 @@
 //! Identifies this node's tasks by their addresses. A task has one address on each of its networks.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, TaskId};
 use skep_model::protocol::route::{OverlayRoute, RouteTable};
 

@@ -20,9 +20,9 @@ mod history;
 mod local_tasks;
 mod ports;
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_model::protocol::route::{Backend, OverlayKey, OverlayRoute, RouteTable, Source};
 use skep_model::service::Protocol;

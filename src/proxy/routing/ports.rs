@@ -3,11 +3,11 @@
 //! A TCP port refuses clients while it has no task, or none that answers, so that a load balancer's
 //! check fails. Its socket stays bound, which keeps the port from other programs.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_model::protocol::control::{PortError, PortFault, RouteStats};
 use skep_model::protocol::route::{ListenKey, RouteTable, Source};

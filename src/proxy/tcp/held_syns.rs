@@ -6,9 +6,8 @@
 //! Retransmitted SYNs change nothing meanwhile. If the proxy is down or overloaded, the client
 //! retransmits after a second, as for any lost packet.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
-
-use skep_base::collections::BTreeMap;
 
 use crate::net::injector::Injector;
 use crate::slab::Key;

@@ -26,12 +26,12 @@ mod replaced;
 mod tests;
 mod unanswered;
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::net::SocketAddrV4;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
-use skep_base::collections::BTreeMap;
 
 pub(super) use self::flow::Side;
 use self::flow::{Flow, Phase};

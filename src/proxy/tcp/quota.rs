@@ -1,9 +1,8 @@
 //! Limits the flows of each local task to a third of the proxy's flow limit, which leaves
 //! capacity for other tasks and for published ports.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-
-use skep_base::collections::BTreeMap;
 
 use crate::context::Context;
 use crate::limit_warning::Limit;

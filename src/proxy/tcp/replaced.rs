@@ -4,7 +4,8 @@
 //! task without a health check is in rotation before it listens, so the routes are not enough. The
 //! proxy therefore probes each replacement once a second, with a connection that sends no data.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 
 use super::Tcp;

@@ -3,9 +3,8 @@
 //! There are at most [`OUTGOING_MAX`] tunnels to a node. Once three quarters are busy, a client
 //! that uses a quarter of them waits behind clients that use fewer.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-
-use skep_base::collections::BTreeMap;
 
 use super::pool::OUTGOING_MAX;
 

@@ -4,7 +4,8 @@
 //! those routes as soon as a node announces its shutdown, while its tasks still finish their requests.
 //! A former member therefore keeps its access for [`GRACE_US`].
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NetworkId, NodeId};
 
 /// Covers the wait for a task's clients, and a generous stop grace period.

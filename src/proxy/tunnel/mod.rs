@@ -44,10 +44,10 @@ mod tests;
 mod tls;
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_model::protocol::control::{Identity, PEERS_MAX, PeerStats};
 use skep_model::protocol::route::{OverlayRoute, RouteTable};

@@ -20,10 +20,10 @@
 //! show                        each member's state
 //! ```
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::{Span, Time};

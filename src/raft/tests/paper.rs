@@ -134,7 +134,7 @@ fn paper_5_3_a_leader_appends_only() {
 #[test]
 fn paper_5_2_election_timeouts_are_randomized() {
     let mut cluster = TestCluster::from_commands(&["members 1 2 3"]);
-    let mut seen = skep_base::collections::BTreeSet::new();
+    let mut seen = std::collections::BTreeSet::new();
     for _ in 0..20 {
         for number in 1..=3 {
             cluster.run(&format!("say {number} {} 1 heartbeat 1", number % 3 + 1));

@@ -5,6 +5,7 @@
 
 mod files;
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -14,7 +15,6 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, linkat, mkdirat, mknodat, symlinkat};
 use skep_archive::{descriptor_path, open_child_on_same_mount};
-use skep_base::collections::BTreeSet;
 use skep_os::tree::remove_tree;
 
 use self::files::Files;

@@ -9,12 +9,12 @@
 //! = NUMBER       the records up to here describe this point
 //! ```
 
+use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 
 use skep_archive::origin;
-use skep_base::collections::BTreeMap;
 use skep_base::io_error::if_exists;
 use skep_model::problem::Problem;
 use skep_model::restore_point::Point;

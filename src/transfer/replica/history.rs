@@ -1,6 +1,7 @@
 //! Thins the restore points of a copy, and leads back to one of them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::restore_point::{self, Point, Removal};

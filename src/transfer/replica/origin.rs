@@ -1,10 +1,10 @@
 //! What the holder has reported with the copy's last round: its [counters](super::super::rounds::counters),
 //! and whether it was shutting down. Older releases ignore this file.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::error_chain;
 use skep_base::id::NodeId;

@@ -13,10 +13,10 @@
 //! **Invariant:** the source syncs a counter before it commits the round. A power cut can therefore
 //! leave the source ahead of its standby, but never behind.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_base::sync::Mutex;
 use skep_os::disk::state_file;

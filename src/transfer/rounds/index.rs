@@ -2,7 +2,7 @@
 //!
 //! It takes about 120 bytes for each file, and 0.75 MiB for each GiB of content.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::comparison::Comparison;
 use super::counters::Counters;

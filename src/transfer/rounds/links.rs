@@ -3,12 +3,12 @@
 //! A copy stores each further name of a file as a placeholder: a symbolic link with the file's
 //! first path. Every path can then be changed and restored independently of the others.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, renameat};
-use skep_base::collections::BTreeMap;
 
 use super::tree::{self, Location};
 use super::{Change, Sink, Tree};

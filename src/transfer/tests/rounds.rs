@@ -1,6 +1,7 @@
 //! Runs rounds to a standby copy, and compares its restore points with what the source had.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
@@ -9,7 +10,6 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Wall};

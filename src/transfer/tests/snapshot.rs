@@ -1,12 +1,12 @@
 //! Describes a tree for comparison. Shares no code with the transfer.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Whence, lseek};
-use skep_base::collections::BTreeMap;
 
 /// Fails with the first path at which the trees differ.
 #[track_caller]

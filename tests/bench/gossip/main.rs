@@ -9,6 +9,7 @@
     reason = "benchmark: performs I/O, prints results and panics on errors"
 )]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::SocketAddr;
@@ -19,7 +20,6 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::rng::Rng;
 use skep_host::gossip::{Config, Counter, Gossip, Key, Keys};
 use skep_os::clock::Clock;

@@ -23,11 +23,10 @@ mod log;
 mod member;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-
-use skep_base::collections::BTreeMap;
 
 use self::cluster::{Cluster, MEMBERS, Usage};
 use self::load::{LoadResult, Protocol};

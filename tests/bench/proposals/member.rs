@@ -4,6 +4,7 @@
 //! Each iteration reads inputs, steps the manager, sends messages, passes writes to the log thread
 //! as one batch, and sends responses.
 
+use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
@@ -11,7 +12,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId, RequestId};
 use skep_base::rng::Rng;
 use skep_base::time::Span;

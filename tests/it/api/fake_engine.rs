@@ -1,11 +1,11 @@
 //! A fake daemon for API tests: the real manager, an in-memory log and a stub worker.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_daemon::engine::Engine;

@@ -1,8 +1,9 @@
 //! Restores a cluster on another machine, from a backup that is older than its workers' state.
 
+use std::collections::BTreeMap;
+
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_base::collections::BTreeMap;
 
 use super::{Cluster, address};
 use crate::backup::{path_in, with_passphrase};

@@ -3,11 +3,10 @@
 //! [`TABLE`] has the expected outcome for every kind of file, and a file without a row fails the
 //! test. `troubleshooting.md` summarises these outcomes. Without `SOAK`, only [`SAMPLE`] runs.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-use skep_base::collections::BTreeSet;
 
 use self::Outcome::{Ignored, NeedsOptions, Rebuilt, Stops, TaskWaits, TasksFail};
 use self::Setup::{LockedManager, OneOfThreeManagers, RestoredManager, SoleManager, Worker};

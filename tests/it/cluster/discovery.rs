@@ -1,6 +1,7 @@
 //! Tests service discovery and connectivity across nodes, and that tasks receive the client's
 //! address.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd as _;
 use std::process::Command;
@@ -14,7 +15,6 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, setsockopt, socket, sockopt,
 };
 use serde_json::Value;
-use skep_base::collections::BTreeSet;
 
 use super::mesh::CONVERGENCE_BUDGET;
 use super::{Cluster, address, task_nodes};

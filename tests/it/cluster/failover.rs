@@ -1,8 +1,7 @@
 //! Unreliable links, back-to-back failures, and what remains usable without a quorum.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-
-use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::{rounds, time_budget};

@@ -4,6 +4,7 @@
 //! the longest leader pause (`tests/long.sh faults` raises both). Afterwards, `history` checks for
 //! lost acknowledged writes, stale reads and slots that ran twice without cause.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::rng::Rng;
 
 use super::history::{

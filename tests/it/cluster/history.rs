@@ -4,6 +4,7 @@
 //! which it reads back from another manager. A watcher polls the hosts' processes to see where each
 //! task has a live container, independently of the managers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,8 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use crate::node::{CommandOutput, SKEP};
 

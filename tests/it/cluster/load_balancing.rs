@@ -1,12 +1,12 @@
 //! Tests load balancing of many clients on one published port, and the impact of losing a node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sched::{CloneFlags, setns};
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::Cluster;
 use crate::node::{Node, WAIT_TIMEOUT};

@@ -1,10 +1,9 @@
 //! Tests that a published port works on every node and that routes converge after each change.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::process::Child;
 use std::time::{Duration, Instant};
-
-use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::time_budget;

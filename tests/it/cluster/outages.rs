@@ -1,9 +1,8 @@
 //! Tests that short outages and full disks cost a service as little as possible.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
-
-use skep_base::collections::BTreeSet;
 
 use super::{Cluster, address, task_nodes};
 use crate::crash_recovery::power_cut;

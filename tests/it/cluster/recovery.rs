@@ -1,6 +1,6 @@
 //! Tests quorum loss: writes fail, and one surviving manager can force a new cluster.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
 
 use super::history::scan_live_tasks;
 use super::{Cluster, address};

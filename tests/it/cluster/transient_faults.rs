@@ -1,5 +1,6 @@
 //! Tests that brief daemon pauses and packet loss do not reschedule tasks.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
@@ -7,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_base::collections::BTreeSet;
 
 use super::Cluster;
 use super::history::scan_live_tasks;

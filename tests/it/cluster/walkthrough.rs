@@ -1,13 +1,13 @@
 //! Runs a textbook swarm mode walkthrough on three hosts with real nginx, using both `skep` and the
 //! Docker CLI.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde_json::Value;
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::time_budget;

@@ -3,9 +3,9 @@
 //! The log must either recover a verified state and report what it dropped, or fail and name the
 //! file. It must never recover a state that did not exist.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::{Entry, HardState, LogRecord};
 use skep_os::disk::{Recovered, Wal};
 
@@ -308,7 +308,7 @@ fn each_file_has_a_unique_salt() {
     let sealed = |path: &Path| path.extension().is_some_and(|it| it == "seg" || it == "snap");
     let salts: Vec<&[u8]> =
         files.iter().filter(|(path, _)| sealed(path)).map(|(_, bytes)| &bytes[16..48]).collect();
-    let different: skep_base::collections::BTreeSet<_> = salts.iter().collect();
+    let different: std::collections::BTreeSet<_> = salts.iter().collect();
     assert_eq!((salts.len(), different.len()), (5, 5));
 }
 

@@ -3,9 +3,9 @@
 //! A script of random appends, snapshots, compactions and restarts runs against [`MemDisk`] and a
 //! model. Recovery must keep every acknowledged write and contain nothing that was never written.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::{Entry, HardState, LogRecord};
 use skep_base::rng::Rng;
 use skep_os::disk::{LogKey, Recovered, Wal};

@@ -1,6 +1,7 @@
 //! Tests gossip over real UDP. Each test runs on a thread in a new network namespace, and members
 //! use loopback addresses.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +11,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
-use skep_base::collections::BTreeMap;
 use skep_host::gossip::{
     AdmittedNodes, Config, Counter, Gossip, Key, Keys, Member, STATE_BYTES_MAX, SetError,
     StartError, VALUE_BYTES_MAX,

@@ -1,11 +1,11 @@
 //! Tests the requests that a deploy sends to a registry.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
-use skep_base::collections::BTreeMap;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::reference::Reference;
 

@@ -1,7 +1,8 @@
 //! Builds the OCI layouts that Docker, buildx and skopeo write.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
-use skep_base::collections::BTreeMap;
 use skep_model::image::digest::Digest;
 
 use super::archive::{Tar, gzip, sha256};

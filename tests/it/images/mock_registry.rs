@@ -1,14 +1,13 @@
 //! A scriptable mock registry that can truncate responses, reject requests, require tokens and
 //! return bad data.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
-
-use skep_base::collections::BTreeMap;
 
 /// A received request.
 #[derive(Clone, Debug)]

@@ -26,6 +26,7 @@ mod store;
 mod stored_copies;
 mod unpack;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep_base::collections::BTreeMap;
 use skep_host::images::{ImageStore, Limits, RegistryConfig, host_platform};
 
 /// A temporary directory, removed on drop.

@@ -1,5 +1,6 @@
 //! Pulling from other nodes, with in-process peers that fail in scripted ways.
 
+use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +8,6 @@ use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
 
 use serde_json::json;
-use skep_base::collections::BTreeMap;
 use skep_host::images::{
     ImageError, ImageStore, Peer, PeerCopies, RegistryConfig, ThroughputLimits, host_platform,
 };

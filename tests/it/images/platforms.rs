@@ -1,11 +1,11 @@
 //! Multi-platform archives, root digests and the inventory.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read;
 use std::path::Path;
 
 use serde_json::json;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_host::images::{Holding, ImageStore, InUse};
 use skep_model::host_error::ErrorKind;

@@ -1,11 +1,11 @@
 //! Pulling from a registry.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use serde_json::json;
-use skep_base::collections::BTreeMap;
 use skep_host::images::PullRequest;
 use skep_host::images::{Credentials, ImageStore, RegistryConfig, host_platform};
 use skep_model::host_error::ErrorKind;

@@ -1,6 +1,7 @@
 //! Tests image tags, removal, pruning, corrupt files, full disks and the built-in `skep/hello`
 //! image.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -14,7 +15,6 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_host::images::{ImageStore, InUse};
 use skep_model::host_error::ErrorKind;

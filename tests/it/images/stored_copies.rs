@@ -1,12 +1,12 @@
 //! Which platform a pull stores and a task uses, and which blobs the store keeps and serves.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Cursor, Read};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
-use skep_base::collections::BTreeMap;
 use skep_host::images::PullRequest;
 use skep_host::images::{ImageStore, InUse, Peer, PeerCopies, RegistryConfig};
 use skep_model::host_error::ErrorKind;

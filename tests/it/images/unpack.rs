@@ -1,11 +1,11 @@
 //! Tests layer unpacking and the resulting overlayfs view.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use skep_base::collections::BTreeMap;
 use skep_host::images::ImageStore;
 
 use super::archive::{Tar, TarHeader, docker_archive};

@@ -8,6 +8,7 @@ mod isolation;
 mod mesh;
 mod tailscale;
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream};
@@ -22,7 +23,6 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
-use skep_base::collections::BTreeSet;
 use skep_base::id::{NetworkId, TaskId};
 use skep_host::net::{
     Names, Net, NetConfig, NetError, Step, TaskAddress, TaskEndpoint, TaskNet, reachable_subnets,

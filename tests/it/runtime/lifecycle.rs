@@ -3,7 +3,8 @@
 //! Scripts print `ready` once their signal trap is set, and wait for the test to create `/go`.
 //! `fixture.runtime = None` simulates a stopped daemon. Exit code 137 is SIGKILL.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::TaskId;
 use skep_host::runtime::DiscoveredState;
 

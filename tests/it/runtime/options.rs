@@ -1,11 +1,11 @@
 //! The options of `docker run`, observed from inside containers. The scripts only read the host.
 
+use std::collections::BTreeMap;
 use std::process::{Child, Command};
 
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::Pid;
-use skep_base::collections::BTreeMap;
 use skep_host::runtime::ProbeResult;
 use skep_model::protocol::peer::ExecRequest;
 use skep_model::service::{Confinement, ContainerOptions, Device, Mount, MountKind};

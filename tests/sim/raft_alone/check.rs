@@ -1,6 +1,7 @@
 //! Raft invariants, checked after every event.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_raft::io::{Body, Entry, MESSAGE_BYTES_MAX, Members, Message, Payload, Snapshot};
 

@@ -1,6 +1,7 @@
 //! A simulated Raft member: its state machine, disk, clock and applied state.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NodeId, RequestId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};

@@ -7,9 +7,9 @@
 mod cluster;
 mod faults;
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};

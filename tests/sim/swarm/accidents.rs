@@ -4,7 +4,8 @@
 //! A disk fails only while the current data on it has its generation. Between a copy's first write
 //! and the leader's answer, nothing outside that disk identifies the copy.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::data_name::DataName;

@@ -1,7 +1,8 @@
 //! Simulated clients and the invariants on their responses. A client has one request in flight. On
 //! timeout it retries at another manager with the same request id.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::Span;
 use skep_logic::command::Command;

@@ -1,9 +1,9 @@
 //! Convergence checks for the swarm, and a state dump for failures.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::node::Node;

@@ -23,7 +23,8 @@
 //!   nothing to learn from, and the next task decides which copy is current. A merge may return to
 //!   that data unless the user has chosen a copy since, and must then hold its services.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::command::Command;

@@ -1,7 +1,8 @@
 //! What hosts learn about each other outside sessions: the leader's address, gossip and kernel
 //! probes. All of it is derived from the state of the network.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 

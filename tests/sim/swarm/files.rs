@@ -1,6 +1,7 @@
 //! Secrets, configs, registry credentials and autolock: their workload and invariants.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
 use skep_logic::command::Command;

@@ -2,7 +2,8 @@
 //! minutes after the fault has ended, they replace a dead leader as fast as before it. Until then,
 //! they replace it within [`SLOW_FAILOVER_MAX`].
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::RequestId;
 use skep_base::jitter::WINDOW;
 use skep_base::rng::Rng;

@@ -1,9 +1,9 @@
 //! A simulated host: its daemon (a worker and optionally a manager), disk, clock and containers.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};

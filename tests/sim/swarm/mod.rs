@@ -45,8 +45,8 @@ mod volumes;
 mod workload;
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};

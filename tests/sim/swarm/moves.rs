@@ -5,7 +5,8 @@
 //! the source, so the managers alone must keep writers away from a verified copy.
 //! [`super::volumes`] checks that each writer runs on the node with the authoritative copy.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_logic::command::Command;
 use skep_logic::node;

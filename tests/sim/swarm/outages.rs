@@ -1,7 +1,8 @@
 //! Checks for needless harm: a settled cluster goes through short outages, one at a time, and must
 //! come out of each with the tasks that it had before.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
 use skep_logic::command::Command;

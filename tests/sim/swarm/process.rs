@@ -1,8 +1,8 @@
 //! A daemon process: passes inputs to the production `Node`, and is that node's environment.
 
 use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Span, Time};

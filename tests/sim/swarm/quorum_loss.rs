@@ -6,7 +6,8 @@
 //! superseded managers. The only acknowledged writes lost are those that exist solely in the old
 //! history.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::codec;

@@ -1,9 +1,9 @@
 //! Rebalancing invariants. A slot has two tasks during a move, each move improves the spread, and
 //! moves stop once the spread is even.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_logic::command::Command;

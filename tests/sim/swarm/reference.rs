@@ -1,9 +1,9 @@
 //! The reference history and its invariants. Every entry that any manager committed is applied once
 //! to the simulator's own store.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep_logic::codec;
 use skep_logic::restore_state::hold_reason;

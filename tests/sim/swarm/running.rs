@@ -1,7 +1,8 @@
 //! Invariants on the containers that actually run across all hosts, regardless of the managers'
 //! state.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::restore_state::hold_reason;

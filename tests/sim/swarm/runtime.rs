@@ -1,7 +1,8 @@
 //! A simulated host's task directories and containers. The image name determines a container's
 //! behaviour.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::TaskId;
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time, Wall};

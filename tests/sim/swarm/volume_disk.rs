@@ -1,7 +1,8 @@
 //! A simulated host's volumes and bind sources: their stamps and content, the claims, and moves.
 //! It calls `model::volume_copy` at the same points as `skep_host::data::volume::claims`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::data_name::DataName;
 use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::{Claims, Mismatch, Stamp, record_removal};

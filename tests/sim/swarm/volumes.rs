@@ -2,7 +2,8 @@
 //!
 //! The checks use the volumes' names and the containers that run, not the managers' claims.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::id::NodeId;
 use skep_logic::command::Command;
 use skep_model::data_name::DataName;

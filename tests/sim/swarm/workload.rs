@@ -1,8 +1,8 @@
 //! Generates the client workload: every API operation, applied to random existing objects.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NetworkId;
 use skep_base::time::Span;
 use skep_logic::command::Command;

@@ -1,8 +1,8 @@
 //! `GET /containers/json`: the containers of this node or of the cluster, the newest first.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::Wall;
 use skep_daemon::engine::Engine;

@@ -1,10 +1,10 @@
 //! `compose up` without `--detach`: watches the containers from before the first write until they
 //! have exited, one of them aborts the command, or the user interrupts it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::node::Value;
 use skep_compose::project::Project;
 use skep_compose::stack::Stack;

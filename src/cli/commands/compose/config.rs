@@ -1,8 +1,8 @@
 //! `compose config`. It needs no daemon.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
-use skep_base::collections::BTreeMap;
 use skep_base::escape;
 use skep_compose::load::{Need, remove_unused};
 use skep_compose::node::Node;

@@ -1,8 +1,8 @@
 //! `compose down`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_base::collections::BTreeSet;
 use skep_compose::project::is_enabled;
 use skep_compose::translate::default_image;
 use skep_model::engine::service::Service;

@@ -3,10 +3,10 @@
 //! One thread reads each container's log until the current task has ended. The next task of that
 //! container continues after the last printed line.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
 use std::thread::JoinHandle;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::escape;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;

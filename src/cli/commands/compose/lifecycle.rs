@@ -1,6 +1,7 @@
 //! `compose start`, `stop` and `restart`. They keep the definitions that the cluster has.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::project::closure;
 use skep_compose::stack::Defaults;

@@ -1,7 +1,8 @@
 //! `compose ps` and `compose ls`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Value, json};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};

@@ -1,8 +1,8 @@
 //! `compose pull`. It reads only the services' images, and translates nothing.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
-use skep_base::collections::BTreeMap;
 use skep_compose::load::Need;
 use skep_compose::node::Node;
 use skep_compose::stack::ResolveImage;

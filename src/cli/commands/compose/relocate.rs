@@ -3,10 +3,10 @@
 //! The command is not atomic. It checks all groups first, and skips those that have arrived, so it is
 //! safe to repeat.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use skep_base::api_access::ApiAccess;
-use skep_base::collections::BTreeSet;
 use skep_base::units::human_size_3;
 use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;

@@ -1,8 +1,8 @@
 //! `container stats`: polls `/skep/usage` on each node and computes rates from consecutive samples.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::units::{bytes_size, human_size_3};
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::usage::{ContainerUsage, Usage};

@@ -3,11 +3,11 @@
 //! It consists of named JSON sections, each of which is replaced as a whole. `page/types.js`
 //! describes them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Condvar, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use serde_json::Value;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::sync::Mutex;
 use skep_model::engine::node::Node;
 use skep_model::node::NodeState;

@@ -4,13 +4,13 @@
 //! event triggers a poll at once. The regular polls catch changes that have no event, such as the
 //! reason why a task is pending.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use skep_base::collections::BTreeSet;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::swarm::Swarm;

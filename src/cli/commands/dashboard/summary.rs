@@ -3,8 +3,9 @@
 //! **Invariant:** this is an allowlist. It has no environment, command, mount, label, secret or
 //! config, because any of them may contain credentials.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Value, json};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::standby::Standby;

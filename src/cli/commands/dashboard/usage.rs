@@ -1,10 +1,10 @@
 //! Polls the resource usage and warnings of all ready nodes, and converts the CPU counters to rates.
 
+use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use serde_json::{Map, Value, json};
-use skep_base::collections::BTreeMap;
 use skep_model::engine::diagnosis::Warning;
 use skep_model::engine::usage::Usage;
 

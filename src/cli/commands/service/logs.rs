@@ -1,10 +1,10 @@
 //! `service logs`: prints the daemon's log frames, prefixing each line with its task and node.
 
+use std::collections::BTreeMap;
 use std::io::BufReader;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use skep_base::collections::BTreeMap;
 use skep_base::duration::parse_duration;
 use skep_base::escape;
 use skep_model::engine::service::Service;

@@ -1,6 +1,7 @@
 //! Networks of a service: `service update --network-add` and `--network-rm`, and names for `--pretty`.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::network::NetworkResource;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::NetworkAttachmentConfig;

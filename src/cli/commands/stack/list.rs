@@ -1,6 +1,7 @@
 //! `stack ls`, `stack services` and `stack ps`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::engine::service::Service;
 
 use crate::args::service::{Ps as ServicePs, PsArgs};

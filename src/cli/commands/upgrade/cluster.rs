@@ -3,9 +3,9 @@
 //! The command stores no state. Each node completes or rolls back its own installation, also
 //! without this command, and the next run leaves out the nodes that have the release.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skep_base::collections::BTreeSet;
 use skep_model::engine::node::Node;
 use skep_model::engine::upgrade::{NodeUpgrade, PATH};
 use skep_model::error_code::ErrorCode;

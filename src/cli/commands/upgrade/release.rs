@@ -1,11 +1,11 @@
 //! A downloaded release: a folder with `SHA256SUMS` and files named `skep-VERSION-TARGET[SUFFIX]`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
-use skep_base::collections::BTreeMap;
 use skep_model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, NodeUpgrade, PACKAGE_SUFFIX};
 use skep_model::image::digest::Digest;
 

@@ -1,7 +1,8 @@
 //! Shows the progress of a rollout: on the live view, in lines that a terminal redraws, in plain
 //! lines, or as JSON events.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_compose::stack::Defaults;
 use skep_model::dependency::Condition;
 

@@ -10,9 +10,9 @@
 //! A deploy that is killed cannot report its failure. Each deploy is therefore recorded as failed
 //! before it writes its first service.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use skep_base::collections::BTreeSet;
 use skep_model::engine::project::{DeployFolder, FILES_BYTES_MAX, FailedDeploy, ProjectFiles};
 use skep_model::problem::{Problem, argument};
 

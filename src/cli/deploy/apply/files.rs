@@ -8,9 +8,9 @@
 //! The manager plans which binds need a copy. A deploy passes its plan to [`copy`]. Commands that
 //! only start or restart services call [`refresh`], which first requests a plan.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::data_name::DataName;
 use skep_model::edits::Edits;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, ServiceDataPlan};

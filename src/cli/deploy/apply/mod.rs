@@ -14,7 +14,8 @@ pub(super) mod standbys;
 pub(crate) mod stop;
 pub(crate) mod volumes;
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_compose::stack::Defaults;
 use skep_model::engine::Created;
 use skep_model::engine::payload::Payload;

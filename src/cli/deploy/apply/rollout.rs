@@ -1,8 +1,8 @@
 //! Writes the services of a plan as their dependencies become ready, and waits for the result.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_compose::stack::Defaults;
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;

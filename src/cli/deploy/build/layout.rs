@@ -1,5 +1,6 @@
 //! Combines the exported images of several platforms into one OCI layout, in a temporary directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -7,7 +8,6 @@ use std::path::{Path, PathBuf};
 use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 use skep_archive::{Kind, Packer, TarStream};
-use skep_base::collections::BTreeMap;
 use skep_base::time::Wall;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

@@ -15,7 +15,8 @@ mod builder;
 mod cache_keys;
 mod layout;
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_compose::stack::{Build, ResolveImage, Service, Stack};
 use skep_model::engine::image::ImageInspect;
 use skep_model::engine::node::Node;

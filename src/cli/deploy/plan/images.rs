@@ -6,7 +6,8 @@
 //! | `Changed` | The registry's if the tag is a new one   | The cluster's, or else the registry's   |
 //! | `Never`   | The current or a loaded one, or the tag  | The cluster's                           |
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_compose::stack::{Defaults, ResolveImage, Service as Wanted};
 use skep_model::engine::image::{ImageInspect, ImageVariants};
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};

@@ -16,7 +16,8 @@ mod socket;
 pub(crate) mod update_state;
 pub(crate) mod variants;
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::escape;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Stack};

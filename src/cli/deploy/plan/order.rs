@@ -1,8 +1,8 @@
 //! Orders the services of a deploy by their dependencies and published ports.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
 use skep_model::container::LEVEL;
 use skep_model::engine::service::{PortConfig, Service};

@@ -7,8 +7,9 @@
 //! A version is removed once not even a rollback needs it. Content from a Compose file may be
 //! empty.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::base64;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Payload as Wanted;
 use skep_model::engine::Driver;

@@ -1,7 +1,8 @@
 //! Restarts services for reasons other than their own spec: they are down, the user asks for it, or a
 //! dependency with `restart: true` has changed.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_compose::stack::Defaults;
 use skep_model::compose_labels::mark_recreated;
 use skep_model::label;

@@ -4,8 +4,9 @@
 //! with its mounts but without its logs. Data in an image's `VOLUME` prevents that. `stack deploy`
 //! needs a `service rm` first.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
-use skep_base::collections::BTreeSet;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Service as Wanted;
 use skep_model::data_name::DataName;

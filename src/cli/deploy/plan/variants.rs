@@ -3,7 +3,8 @@
 //! An image that neither a manager nor the registry can describe is accepted, unless the service
 //! would then ignore its `platform`.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_compose::stack::{ARCHITECTURE_CONSTRAINT, ResolveImage, Service as Wanted};
 use skep_model::engine::image::ImageVariants;
 use skep_model::engine::node::Node;

@@ -3,7 +3,8 @@
 //! A deploy gives a crashing program time to recover (see [`super::progress`]). The rules here are
 //! for commands that restart a service that has worked, and so give up sooner.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::service::Service;
 use skep_model::problem::Problem;
 use skep_model::service::UpdateState;

@@ -1,6 +1,7 @@
 //! Finds paused containers, whose tasks count as running for the managers.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::container::ContainerSummary;
 use skep_model::engine::service::Service;
 use skep_model::engine::state::RunState;

@@ -1,8 +1,8 @@
 //! The state of a stack's services and tasks at one time.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;

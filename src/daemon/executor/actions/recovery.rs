@@ -4,7 +4,8 @@
 //! running untouched until that copy arrives. It is removed only if the leader does not know it
 //! either.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_base::error_chain;
 use skep_base::id::TaskId;
 use skep_host::runtime::{DiscoveredState, RuntimeError};

@@ -14,9 +14,9 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_host::net::listeners::ListeningSocket;
 use skep_logic::allocator::EPHEMERAL_PORTS;
 use skep_logic::worker::io::RefusedPort;

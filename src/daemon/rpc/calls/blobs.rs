@@ -3,11 +3,11 @@
 //! **Invariant:** a node serves the blobs of an image only if a manager has authorized that for
 //! the caller.
 
+use std::collections::BTreeMap;
 use std::io::{Cursor, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;

@@ -2,12 +2,12 @@
 //!
 //! Their futures run on the caller's thread, and dropping one closes its connection.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use async_io::Async;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
 use skep_base::id::NodeId;
 use skep_host::peers::with_timeout;

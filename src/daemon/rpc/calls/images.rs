@@ -1,9 +1,9 @@
 //! Both ends of [`Call::Images`]: a manager asks a node whether its tasks run a stale image.
 
+use std::collections::BTreeMap;
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::id::{NodeId, TaskId};
 use skep_host::peers::{AuthorizedCall, ConnectionError};

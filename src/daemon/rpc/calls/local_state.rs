@@ -6,9 +6,9 @@
 //! An outbound-only worker opens the connection itself after its session was refused. The exchange
 //! is the same.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;

@@ -1,10 +1,10 @@
 //! The RPC with which a worker asks a manager which of its volumes services refer to.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-use skep_base::collections::BTreeSet;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::{AuthorizedCall, ConnectionError, RESPONSE_TIMEOUT};

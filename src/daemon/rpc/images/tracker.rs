@@ -3,11 +3,11 @@
 //!
 //! The state of an image exists only while a node waits for it or fetches it.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_io::Timer;
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_base::time::{Span, Time};

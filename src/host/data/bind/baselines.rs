@@ -7,11 +7,11 @@
 //!
 //! Each baseline is a file in `node/bind-baselines`, which older releases ignore.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;

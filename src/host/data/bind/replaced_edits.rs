@@ -3,9 +3,9 @@
 //! The log names each edit. The node also keeps the list of each bind's last publication in memory,
 //! so that the command that waits for the publication can print it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume::ReplacedEdit;

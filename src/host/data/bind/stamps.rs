@@ -3,9 +3,9 @@
 //! All stamps are in `node/bind-stamps` in the data root, which older releases ignore. A stamp
 //! belongs to the path, so it stays when the user edits, replaces or deletes the files.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;

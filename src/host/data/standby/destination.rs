@@ -4,6 +4,7 @@
 //! file system that stores their owners, modes and times. Native Linux file systems do. Any other
 //! is probed once with each kind of metadata that the copy has, so an idle standby writes nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -12,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use skep_archive::metadata::{self, Fidelity};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::sync::Mutex;
 use skep_base::units::human_size_3;
 use skep_model::data_name::DataName;

@@ -1,8 +1,8 @@
 //! The holder's in-memory index of each standby copy, from which a round finds the changes to send.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;
 use skep_transfer::rounds::Index;

@@ -22,13 +22,13 @@ mod restore;
 mod reverse;
 mod verification;
 
+use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_base::time::Span;

@@ -3,11 +3,11 @@
 //! A bind source that is a mount point on this node is refused. One on another disk is copied once
 //! more. Those copies come first, so that their failure leaves the standby and its history intact.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;

@@ -33,10 +33,10 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::ClusterId;
 use skep_model::data_name::DataName;
 use skep_model::volume_copy::Stamp;

@@ -1,5 +1,6 @@
 //! The persistent state of each volume's latest transfer on this node, and the requests in progress.
 
+use std::collections::BTreeMap;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -7,7 +8,6 @@ use std::sync::{Condvar, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::Kind;
 use skep_base::id::{ClusterId, TaskId};
 use skep_base::sync::Mutex;

@@ -25,6 +25,7 @@
 //! not become part of the data. Each listed disk has a record of its own. A task waits for an unlisted
 //! disk that hides files, because earlier tasks have seen those files.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::DirBuilderExt;
@@ -32,7 +33,6 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use skep_archive::mounts::resolve;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume::{KIND_DIRECTORY, KIND_FILE};

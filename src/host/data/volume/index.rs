@@ -1,8 +1,9 @@
 //! The named volumes and bind sources of a node, kept in memory so that the event loop can report
 //! them without reading the disk.
 
+use std::collections::BTreeMap;
+
 use async_channel::{Receiver, Sender};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;
 use skep_model::volume::NodeVolume;

@@ -16,8 +16,9 @@
 //!
 //! Invariant: no input causes a panic or allocates more than a few times its own length.
 
+use std::collections::BTreeMap;
+
 use chitchat::ChitchatId;
-use skep_base::collections::BTreeMap;
 
 use super::MESSAGE_BYTES_MAX;
 use super::filter::NODE_BYTES_MAX;

@@ -16,10 +16,10 @@
 //! It cannot stop a member that sends well-formed lies about others, making a node look alive or
 //! dead or hiding its values. Gossip is therefore only a hint and never decides anything alone.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use chitchat::{ChitchatId, NodeState};
-use skep_base::collections::{BTreeMap, BTreeSet};
 
 use super::wire::{self, DIGEST_ENTRY_BYTES, DigestEntry, Message, Section, SectionContent, Value};
 use super::{AdmittedNodes, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, STATE_BYTES_MAX, VALUE_BYTES_MAX};
@@ -52,7 +52,7 @@ pub(super) struct MessageFilter<'a> {
     /// The admitted nodes.
     pub(super) nodes: &'a AdmittedNodes,
     /// chitchat's current state.
-    pub(super) states: &'a std::collections::BTreeMap<ChitchatId, NodeState>,
+    pub(super) states: &'a BTreeMap<ChitchatId, NodeState>,
 }
 
 /// A filtered message.

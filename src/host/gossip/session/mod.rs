@@ -14,9 +14,9 @@
 //! Message content is handled in `compact` and `filter`. This layer only excludes outsiders: a
 //! member with the key can impersonate others.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use skep_base::collections::BTreeMap;
 use skep_base::time::{Span, Time};
 
 use super::MESSAGE_BYTES_MAX;

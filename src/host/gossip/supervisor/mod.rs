@@ -1,5 +1,6 @@
 //! The gossip thread: runs chitchat, restarts it if it exits, and publishes the member list.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -12,7 +13,6 @@ use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, NodeState,
     ProtocolVersion, spawn_chitchat,
 };
-use skep_base::collections::BTreeMap;
 use skep_base::time::{Span, Time};
 use skep_os::entropy;
 use skep_os::reactor::{self, Socket};

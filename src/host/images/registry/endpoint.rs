@@ -3,6 +3,7 @@
 //! **Invariant:** the user's credentials go only to the registry's own origin and to the token
 //! service that this origin names. Any other host that sends a challenge gets an anonymous token.
 
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use log::debug;
 use serde::Deserialize;
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
 use ureq::Body;

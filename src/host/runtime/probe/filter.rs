@@ -6,6 +6,7 @@
 //! never started. No process of a task is traced, because stopping it would interrupt its system
 //! calls.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,6 @@ use nix::libc;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 
 use crate::fs::create_dir;

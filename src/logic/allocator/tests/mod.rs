@@ -2,8 +2,9 @@
 
 mod property;
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
-use skep_base::collections::BTreeSet;
 use skep_base::id::{NetworkId, ServiceId, TaskId};
 use skep_model::entry::{Change, Entry};
 use skep_model::network::{GWBRIDGE, Network};

@@ -1,10 +1,10 @@
 //! Property tests over service lifecycles: no address is leaked, held twice, or reused before its
 //! worker has released it.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use proptest::prelude::*;
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Time, Wall};

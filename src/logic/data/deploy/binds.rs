@@ -4,7 +4,8 @@
 //! nodes or on a network file system. A path that a service already claims is not examined again. A
 //! bind that overlaps a claimed one is claimed too, even if it is read-only.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::engine::deploy::DeployPlan;

@@ -24,8 +24,8 @@ mod tests;
 mod writers;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};

@@ -1,6 +1,7 @@
 //! Finds the node of each group, or refuses the deploy if no node has all of its data.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::label;

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 
-use skep_base::collections::BTreeSet;
 use skep_base::id::{NodeId, ServiceId};
 use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{MountContext, ServiceDataPlan};

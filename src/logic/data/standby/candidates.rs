@@ -1,6 +1,7 @@
 //! Finds the nodes that could keep a new standby. Errors are messages for the user.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;

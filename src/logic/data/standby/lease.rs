@@ -1,6 +1,7 @@
 //! Decides whether data can fail over automatically, and chooses the leases of its tasks.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::label;
 use skep_model::lease::{EXTENDED_LEVEL, Lease};

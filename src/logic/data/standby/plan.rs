@@ -1,6 +1,7 @@
 //! Derives from the store what a standby has to copy, and what stands in its way.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::data_name::DataName;

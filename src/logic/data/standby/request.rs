@@ -1,6 +1,7 @@
 //! Decides what a standby leaves out, and checks the disks for the rest.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::units::bytes_size;
 use skep_model::data_name::DataName;

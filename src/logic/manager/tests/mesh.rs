@@ -1,6 +1,7 @@
 //! Tests that incremental mesh updates always match a full sync.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::Wall;

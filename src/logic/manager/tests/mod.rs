@@ -48,10 +48,10 @@ mod takeover;
 mod volume_moves;
 mod wire;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};

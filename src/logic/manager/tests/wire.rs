@@ -2,12 +2,12 @@
 //!
 //! The file of a released feature level never changes. A new level adds a file.
 
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;
 
 use expect_test::expect_file;
 use serde::de::DeserializeOwned;
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::WireError;

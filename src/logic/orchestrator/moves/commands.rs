@@ -1,6 +1,7 @@
 //! Starts moves and changes their phases. Each command becomes one log entry.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;

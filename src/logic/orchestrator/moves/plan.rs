@@ -10,7 +10,8 @@
 //! The leader repeats the checks during the move, because services and nodes may change. Errors are
 //! messages for the user, in which "it" is the data that the user asked to move.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::label;

@@ -1,6 +1,7 @@
 //! Invariants checked after every reconcile.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_base::rng::Rng;
 use skep_model::node::NodeState;

@@ -33,10 +33,10 @@ mod property;
 mod spread;
 mod volumes;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::rng::Rng;

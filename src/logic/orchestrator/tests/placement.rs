@@ -1,7 +1,8 @@
 //! Tests of allocation during placement: task addresses, virtual IPs, named generic resources and
 //! volume affinity.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Time, Wall};

@@ -119,7 +119,7 @@ fn invariant_the_newest_spec_runs(harness: &Harness, count: usize) {
 
 /// Task history stays within the limit.
 fn invariant_history_is_bounded(harness: &Harness) {
-    let mut history = skep_base::collections::BTreeMap::new();
+    let mut history = std::collections::BTreeMap::new();
     for task in harness.store.tasks().filter(|task| !task.should_run()) {
         let node = task.node.filter(|_| harness.is_global());
         *history.entry((task.slot, node)).or_insert(0) += 1;

@@ -1,6 +1,7 @@
 //! Tests that an update leaves the replicas as evenly spread as it found them.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_model::task::TaskState;
 
 use super::Harness;

@@ -4,7 +4,8 @@
 //! user must choose a node if the data has a standby, or if another node has content at a bind's
 //! path.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::name::Name;

@@ -19,7 +19,8 @@ mod commands;
 mod identity;
 mod image_volumes;
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::data_name::DataName;

@@ -29,9 +29,9 @@
 mod claims;
 mod standbys;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::schema;
 use skep_base::id::{NodeId, ResourceId, ServiceId};
 use skep_base::time::Wall;

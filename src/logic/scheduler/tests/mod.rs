@@ -4,9 +4,9 @@ mod property;
 mod ranking;
 mod rebalance;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;
 use skep_model::node::{Availability, Node, NodeState, Platform};

@@ -1,7 +1,8 @@
 //! Property tests that compare the node table and its overlay with simple reference models.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;
 use skep_model::entry::{Change, Entry};

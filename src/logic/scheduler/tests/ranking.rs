@@ -1,8 +1,8 @@
 //! Tests of node ranking: spread, placement preferences, failures and memory use.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;
 use skep_model::load::NodeLoad;

@@ -1,11 +1,11 @@
 //! Property tests that compare the store with a simple model, and compare stores that reached the
 //! same index in different ways.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };

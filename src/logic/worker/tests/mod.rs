@@ -34,12 +34,12 @@ mod property;
 mod rate_limit;
 mod script_helpers;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use expect_test::expect_file;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NetworkId, NodeId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::cluster::Fence;

@@ -1,11 +1,11 @@
 //! Randomized tests of the worker, with arbitrary host events and session loss. Checks the
 //! invariants after each step, and that nothing remains once all tasks are removed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::id::TaskId;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::protocol::route::ListenKey;

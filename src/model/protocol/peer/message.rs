@@ -1,8 +1,8 @@
 //! The messages of the peer protocol, with their encoding and size limits.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use skep_base::collections::BTreeSet;
 use skep_base::encoding::wire;
 use skep_base::encoding::wire::{Frame, Kind, WireError};
 use skep_base::id::TaskId;

@@ -1,8 +1,7 @@
 //! Chooses the virtual IPs that the kernel translates, so that their traffic bypasses the proxy.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
-
-use skep_base::collections::BTreeMap;
 
 use super::{Backend, OverlayKey, OverlayRoute, RouteTable};
 

@@ -7,11 +7,11 @@
 //! overlay routes, at most [`BACKENDS_MAX`] backends each, no port 0, and no task twice behind one
 //! listener.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::id::{NodeId, TaskId};
 
 pub use self::direct::{DirectRoutes, DirectState};

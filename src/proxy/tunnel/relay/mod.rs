@@ -22,12 +22,12 @@ mod connection;
 mod server;
 mod splice;
 
+use std::collections::BTreeMap;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
 use nix::sys::epoll::EpollFlags;
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::dispatcher::ping_timeout;

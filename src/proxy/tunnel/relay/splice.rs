@@ -4,11 +4,11 @@
 //! inside it detects truncation. A splice outlasts an outage of a node. If the node has an uplink
 //! again and a socket stays silent, a periodic scan concludes that NAT has dropped its mapping.
 
+use std::collections::BTreeMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
 use nix::sys::socket::{Shutdown, shutdown};
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_os::wan;
 

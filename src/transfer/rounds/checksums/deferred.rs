@@ -10,6 +10,7 @@
 //! A power cut can keep a write and lose its ctime. After a reboot, the files that services were
 //! likely to write are therefore skipped too.
 
+use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -18,7 +19,6 @@ use std::time::{Duration, Instant};
 
 use nix::sys::stat::fstat;
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_model::data_name::DataName;
 
 use super::frames::{FrameReader, FrameWriter};

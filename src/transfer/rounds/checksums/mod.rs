@@ -12,10 +12,10 @@ mod frames;
 mod log;
 mod verify;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use skep_base::collections::BTreeMap;
 use skep_base::time::Wall;
 use skep_model::restore_point::Point;
 

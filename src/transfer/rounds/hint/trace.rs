@@ -4,6 +4,7 @@
 //! replaces. A read just after the event may therefore return the old content. So an event stays
 //! *recent* for [`SETTLE_TIME`]: every pass until then reads its blocks, and so does the next one.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter};
 use std::os::fd::AsFd;
@@ -12,7 +13,6 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use skep_base::collections::BTreeMap;
 use skep_base::sync::Mutex;
 
 use super::BlockSet;

@@ -4,6 +4,7 @@
 
 mod content;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::time::{Duration, Instant};
@@ -13,7 +14,6 @@ use nix::fcntl::AtFlags;
 use nix::libc::{S_IFDIR, S_IFMT, S_IFREG};
 use nix::sys::stat::{fstat, fstatat};
 use rustix::fs::{Advice, Dir, fadvise};
-use skep_base::collections::BTreeMap;
 use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Size, Summary};
 

@@ -11,9 +11,9 @@
 mod recorder;
 mod segment;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_os::disk::{Disk as _, HostDisk};
 
 pub(crate) use self::recorder::Recorder;

@@ -408,7 +408,7 @@ fn concurrent_clients_are_balanced_and_single_client_stays_local() {
                 let dataplane = lan.nodes[node].proxy.dataplane();
                 eventually("the flow closes", || dataplane.stats().unwrap().totals.flows == 0);
             }
-            let mut counts = skep_base::collections::BTreeMap::<String, usize>::new();
+            let mut counts = std::collections::BTreeMap::<String, usize>::new();
             let mut held = Vec::new();
             for _ in 0..CONNECTIONS {
                 let mut stream = connect("127.0.0.1:80");

@@ -1,7 +1,8 @@
 //! What the operations of a standby do to the hosts' disks. The hosts refuse the same requests as
 //! `skep_host::data::standby`.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::NodeId;
 use skep_logic::standby::io::Operation;
 use skep_logic::volume_moves::io::Failure;

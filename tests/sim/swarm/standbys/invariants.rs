@@ -1,7 +1,8 @@
 //! Follows the node and the content that each group should have, and checks the containers that
 //! run, their writes, and the leaders' failovers against that.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::node::Node;

@@ -1,6 +1,7 @@
 //! Checks that a lease stops a task only after an outage as long as its failover delay allows.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::id::TaskId;
 use skep_base::time::Span;
 use skep_model::service::OnDisconnect;

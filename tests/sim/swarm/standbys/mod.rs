@@ -18,9 +18,9 @@ pub(crate) mod replacement;
 mod rollback;
 mod user;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
-use skep_base::collections::BTreeMap;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::data_name::DataName;

@@ -1,7 +1,8 @@
 //! Makes the publications of some switchovers fail for good, and follows their rollbacks. The
 //! scenario converges only if those switchovers return to the old holder by themselves.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_logic::standby::io::Operation;
 use skep_logic::volume_moves::io::Failure;
 use skep_model::standby::{PromotionKind, Standby};

@@ -3,7 +3,8 @@
 //! The folder may have edits that were never deployed, and no file has the variables that `up` took
 //! from its shell. No sentence has the value of a variable, because that may be a password.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::project::Project;
 use skep_compose::stack::{Defaults, Stack};

@@ -4,9 +4,9 @@
 //! of a pulled image is named `NAME@DIGEST`: with the tag, it would take precedence over its registry.
 //! A node stores only its own platform of a pulled image, so each platform has an archive of that name.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::image::{ARCHIVE_SIZE_HEADER, ImageInspect};
 use skep_model::engine::project_backup::SavedService;
 use skep_model::image::reference::Reference;

@@ -16,8 +16,9 @@
 //! other hosts, it would send the original's mail, write to its external database, and receive the
 //! traffic of its tunnel or VPN.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde_json::{Map, Value, json};
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::node::{self, Node};
 use skep_compose::project::Project;
 use skep_compose::stack::CONTAINER_PREFIX;

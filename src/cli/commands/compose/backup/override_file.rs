@@ -1,7 +1,8 @@
 //! Builds the text of `compose.restored.yaml`. Each value is JSON, which is also valid YAML.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
-use skep_base::collections::BTreeMap;
 
 const HEADER: &str = "\
 # Written by 'skep compose restore'. It keeps this copy apart from the original project and from the

@@ -4,11 +4,11 @@
 //! same file has the settings of `isolation`. The copy's `.env` selects the override and the copy's
 //! name, so that a command without options never acts on the original.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use serde_json::{Value, json};
 use skep_base::api_access::ApiAccess;
-use skep_base::collections::BTreeSet;
 use skep_compose::node::Node;
 use skep_compose::project::Project;
 use skep_model::data_name::DataName;

@@ -3,9 +3,9 @@
 //! The *original* is the project of which the backup was made, if the restore has another name. It
 //! counts if this cluster has ever deployed it, so also while it is down or its folder is missing.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use skep_base::collections::BTreeSet;
 use skep_compose::project::{Project, resolve_path};
 use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectFolder;

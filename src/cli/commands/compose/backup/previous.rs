@@ -6,10 +6,10 @@
 //! New data that has taken the mount point of dropped data is compared with that data. Data without an
 //! origin counts as lost if it is on another cluster without a restore.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeSet;
 use skep_compose::project::Project;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectState;

@@ -1,10 +1,10 @@
 //! `compose restore`.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
 use skep_archive::Privileged;
-use skep_base::collections::BTreeSet;
 use skep_base::escape;
 use skep_compose::project::Project;
 use skep_model::data_name::DataName;

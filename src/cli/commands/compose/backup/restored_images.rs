@@ -4,7 +4,8 @@
 //!
 //! **Invariant:** a restore moves no tag that another project uses, and none to an older image.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_base::escape;
 use skep_compose::translate::default_image;
 use skep_model::engine::image::ImageInspect;

@@ -3,7 +3,8 @@
 //! **Invariant:** the project's record names a service before the backup stops it. If the command
 //! dies, the cluster check reports that service, and the next backup starts it.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::service::Service;
 use skep_model::problem::Problem;

@@ -7,9 +7,9 @@
 //! resolve them, with the links of the restored folder in place. What would overwrite another
 //! project's data is *redirected*: a path into [`REDIRECTED`], and a volume to a name of this project.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
-use skep_base::collections::BTreeMap;
 use skep_compose::project::{Project, resolve_path};
 use skep_compose::translate::clean;
 use skep_model::data_name::DataName;

@@ -1,6 +1,7 @@
 //! The update of one service, and its writes.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};

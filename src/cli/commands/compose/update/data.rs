@@ -1,6 +1,7 @@
 //! Finds the data that an update may change, creates restore points of it, and restores them.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::data_name::DataName;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::standby::{RestorePoint, Standby};

@@ -1,6 +1,7 @@
 //! Looks up and pulls the images of an update.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::{has_tag, strip_digest};

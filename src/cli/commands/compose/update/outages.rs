@@ -4,10 +4,10 @@
 //! A poll shows only the present state of a node. The manager's node events also cover an outage
 //! that begins and ends between two polls.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, ErrorKind, Read};
 use std::time::Duration;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_model::engine::event::EventMessage;
 
 use crate::client::Client;

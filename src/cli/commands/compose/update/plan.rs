@@ -1,6 +1,7 @@
 //! Finds the services that an update changes, and orders them. Planning writes nothing.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_compose::project::closure;
 use skep_model::data_name::DataName;
 use skep_model::engine::node::Node;

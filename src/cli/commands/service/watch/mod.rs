@@ -4,7 +4,8 @@
 mod job;
 mod task_errors;
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_base::escape;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::{PullStatus, Task};

@@ -1,6 +1,7 @@
 //! Reports the task errors that the progress lines do not show, each one once.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 

@@ -1,6 +1,7 @@
 //! Follows the services of a stack until they run, complete or fail.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::{PullStatus, Task};

@@ -9,6 +9,7 @@
 //! that it does not replace a backup, and raises an alarm. The alarm lasts until the user clears it,
 //! or until this node no longer has that copy of the data.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 use skep_archive::origin;
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_base::encoding::wire::Kind;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;

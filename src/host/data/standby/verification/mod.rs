@@ -6,11 +6,11 @@
 
 mod background;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use skep_archive::origin;
-use skep_base::collections::BTreeMap;
 use skep_base::io_error::if_exists;
 use skep_base::sync::Mutex;
 use skep_model::data_name::DataName;

@@ -1,8 +1,8 @@
 //! Builds stacks and clusters from short texts.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use skep_base::collections::BTreeMap;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Wall;

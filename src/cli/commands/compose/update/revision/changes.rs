@@ -1,7 +1,8 @@
 //! Turns the plan of a revision into the updater's changes, and the marked services into those of its
 //! rollback. Nothing here writes.
 
-use skep_base::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;

@@ -1,11 +1,11 @@
 //! Reads the folder of a revision, checks that it is complete, and loads its images.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use skep_base::collections::{BTreeMap, BTreeSet};
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::project::Project;
 use skep_compose::stack::{ResolveImage, Stack};

@@ -1,9 +1,9 @@
 //! Records a folder that the command refuses before it claims an attempt. Nobody may read the output
 //! of a timer, so the cluster check has to report the refusal.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use skep_base::collections::BTreeMap;
 use skep_model::engine::diagnosis::Membership;
 use skep_model::engine::project::ProjectNotice;
 use skep_model::revision::{LEVEL, Refusal, Revisions};

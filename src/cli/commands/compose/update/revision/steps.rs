@@ -1,6 +1,7 @@
 //! Performs the actions of a revision. Each first claims the attempt, and is safe to repeat.
 
-use skep_base::collections::BTreeSet;
+use std::collections::BTreeSet;
+
 use skep_model::engine::service::Service;
 use skep_model::revision::{AttemptPhase, Revisions};
 use skep_model::update_labels::UpdateLabels;
