@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender, TryRecvError, WeakSender};
+use skep_base::hex;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_daemon::engine::Engine;
@@ -101,7 +102,7 @@ impl ExecRegistry {
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes)
             .map_err(|error| ApiError::new(500, format!("cannot generate an exec ID: {error}")))?;
-        let id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(&bytes);
         let mut execs = self.lock.lock();
         if execs.len() >= EXECS_MAX {
             execs.iter_mut().for_each(Exec::refresh_state);

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use skep_base::percent;
+
 use super::errors::ApiError;
 
 /// Maximum number of query parameters.
@@ -26,7 +28,8 @@ impl Query {
                 return Err(ApiError::invalid("too many parameters in the query"));
             }
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            pairs.push((decode(name, true)?, decode(value, true)?));
+            let decode = |text| percent::decode_query(text).ok_or_else(|| invalid_escape(text));
+            pairs.push((decode(name)?, decode(value)?));
         }
         Ok(Self { pairs })
     }
@@ -64,26 +67,16 @@ impl Query {
     }
 }
 
-/// Percent-decodes `text`. With `plus`, also decodes `+` as a space.
+/// Percent-decodes a path.
 ///
 /// # Errors
 /// When a `%` is not followed by two hexadecimal digits, or the result is not UTF-8.
-pub(crate) fn decode(text: &str, plus: bool) -> Result<String, ApiError> {
-    let bad = || ApiError::invalid(format!("invalid URL escape in {text:?}"));
-    let mut out = Vec::with_capacity(text.len());
-    let mut bytes = text.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'%' => {
-                let mut digit = || bytes.next().and_then(|byte| char::from(byte).to_digit(16));
-                let (high, low) = (digit().ok_or_else(bad)?, digit().ok_or_else(bad)?);
-                out.push(u8::try_from(high << 4 | low).map_err(|_large| bad())?);
-            }
-            b'+' if plus => out.push(b' '),
-            other => out.push(other),
-        }
-    }
-    String::from_utf8(out).map_err(|_not_utf8| bad())
+pub(crate) fn decode_path(text: &str) -> Result<String, ApiError> {
+    percent::decode(text).ok_or_else(|| invalid_escape(text))
+}
+
+fn invalid_escape(text: &str) -> ApiError {
+    ApiError::invalid(format!("invalid URL escape in {text:?}"))
 }
 
 /// Parses Unix seconds with an optional fraction, or RFC 3339.

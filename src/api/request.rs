@@ -7,7 +7,7 @@ use skep_model::engine::task::LOCAL_VIEW_HEADER;
 
 use super::errors::ApiError;
 use super::front::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER};
-use super::query::{Query, decode};
+use super::query::{Query, decode_path};
 use super::version::{API_VERSION, ApiVersion, split};
 
 /// Maximum size of a JSON body. The HTTP front end enforces the same limit.
@@ -82,7 +82,7 @@ impl<'a> ApiRequest<'a> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (version, path) = split(path)?;
         self.version = version;
-        self.path = decode(path, false)?;
+        self.path = decode_path(path)?;
         self.query = Query::parse(query)?;
         Ok(())
     }

@@ -12,7 +12,7 @@ pub fn nearest<'a>(
     let limit = EDITS_MAX.min(typed.chars().count().div_ceil(3));
     let close = candidates
         .clone()
-        .map(|name| (edit_distance(typed, name), name))
+        .map(|name| (strsim::osa_distance(typed, name), name))
         .filter(|(distance, _)| *distance <= limit)
         .min();
     let by_prefix = || {
@@ -21,26 +21,6 @@ pub fn nearest<'a>(
         prefixed.min_by_key(|name| (name.ends_with("-rm"), name.len()))
     };
     close.map(|(_, name)| name).or_else(by_prefix)
-}
-
-/// Edit distance from `a` to `b`, counting insertions, deletions, substitutions and adjacent
-/// transpositions.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.iter().enumerate() {
-        let mut row = vec![i + 1];
-        for (j, y) in b.iter().enumerate() {
-            let mut best = (last[j] + usize::from(x != y)).min(last[j + 1] + 1).min(row[j] + 1);
-            if i > 0 && j > 0 && *x == b[j - 1] && a[i - 1] == *y {
-                best = best.min(before[j - 1] + 1);
-            }
-            row.push(best);
-        }
-        before = std::mem::replace(&mut last, row);
-    }
-    last[b.len()]
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use std::fmt;
 use std::ops::{Add, Sub};
 
+use jiff::civil::{DateTime, datetime};
 use serde::{Deserialize, Serialize};
 
 /// A monotonic timestamp: microseconds since an origin that is fixed for one process run.
@@ -97,10 +98,11 @@ impl Add for Span {
 }
 
 impl Wall {
-    /// Year, month and day in UTC.
+    /// The date and the time in UTC. The calendar ends with the year 9999.
     #[must_use]
-    pub const fn date(self) -> (u64, u64, u64) {
-        civil_from_days(self.0 / 1_000_000 / 86_400)
+    pub fn civil(self) -> DateTime {
+        let since_epoch = std::time::Duration::from_micros(self.0);
+        datetime(1970, 1, 1, 0, 0, 0, 0).saturating_add(since_epoch)
     }
 }
 
@@ -108,29 +110,9 @@ impl fmt::Display for Wall {
     /// RFC 3339 in UTC, as Go writes it and the Engine API shows it: without zeros at the end of the
     /// fraction. `{:#}` keeps all six digits, for columns.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (secs, micros) = (self.0 / 1_000_000, self.0 % 1_000_000);
-        let ((year, month, day), rest) = (self.date(), secs % 86_400);
-        let (h, m, s) = (rest / 3_600, rest / 60 % 60, rest % 60);
-        write!(f, "{year:04}-{month:02}-{day:02}T{h:02}:{m:02}:{s:02}")?;
-        let (mut digits, mut width) = (micros, 6);
-        while !f.alternate() && width > 0 && digits % 10 == 0 {
-            (digits, width) = (digits / 10, width - 1);
-        }
-        if width == 0 { f.write_str("Z") } else { write!(f, ".{digits:0width$}Z") }
+        let time = self.civil();
+        if f.alternate() { write!(f, "{time:.6}Z") } else { write!(f, "{time}Z") }
     }
-}
-
-/// Year, month and day of a count of days since 1970-01-01 (Hinnant, "chrono-Compatible
-/// Low-Level Date Algorithms", `civil_from_days`).
-const fn civil_from_days(days: u64) -> (u64, u64, u64) {
-    let z = days + 719_468;
-    let (era, doe) = (z / 146_097, z % 146_097);
-    let yoe = (doe - doe / 1_460 + doe / 36_524 - doe / 146_096) / 365;
-    let doy = doe - (365 * yoe + yoe / 4 - yoe / 100);
-    let mp = (5 * doy + 2) / 153;
-    let day = doy - (153 * mp + 2) / 5 + 1;
-    let month = if mp < 10 { mp + 3 } else { mp - 9 };
-    (yoe + era * 400 + (month <= 2) as u64, month, day)
 }
 
 #[cfg(test)]
@@ -144,6 +126,8 @@ mod tests {
         assert_eq!(Wall(100).to_string(), "1970-01-01T00:00:00.0001Z");
         assert_eq!(Wall(951_782_400_000_001).to_string(), "2000-02-29T00:00:00.000001Z");
         assert_eq!(Wall(1_795_343_445_500_000).to_string(), "2026-11-22T10:30:45.5Z");
+        assert_eq!(Wall(253_402_300_799_000_000).to_string(), "9999-12-31T23:59:59Z");
+        assert_eq!(format!("{:#}", Wall(u64::MAX)), "9999-12-31T23:59:59.999999Z");
     }
 
     #[test]

@@ -230,6 +230,8 @@ impl VolumeRecord {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     impl From<RecordFields> for VolumeRecord {
@@ -253,7 +255,7 @@ mod tests {
             ..<_>::default()
         });
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../tests/data/wire/volume-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(VolumeRecord::decode(&bytes), Ok(record));

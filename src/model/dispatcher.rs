@@ -115,13 +115,15 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     #[test]
     fn record_format_is_stable() {
         let record = Dispatcher { heartbeat: Span::from_secs(30) };
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../tests/data/wire/dispatcher-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(Dispatcher::decode(&bytes), Ok(record));

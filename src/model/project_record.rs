@@ -194,6 +194,8 @@ impl ProjectRecord {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
     use crate::revision::{Attempt, AttemptPhase, Refusal, Revision};
 
@@ -218,7 +220,7 @@ mod tests {
             history: History::default(),
         };
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../tests/data/wire/project-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(ProjectRecord::decode(&bytes), Ok(record));
@@ -252,7 +254,7 @@ mod tests {
         };
         let record = ProjectRecord { history, ..ProjectRecord::default() };
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../tests/data/wire/project-record-level-13.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(ProjectRecord::decode(&bytes), Ok(record));

@@ -50,6 +50,8 @@ impl RestoreRecord {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     #[test]
@@ -62,7 +64,7 @@ mod tests {
             stopped: vec!["web.1".to_owned()],
         };
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../tests/data/wire/restore-record-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(RestoreRecord::decode(&bytes), Ok(record));

@@ -25,20 +25,6 @@ pub enum SendError {
     Source(io::Error),
 }
 
-/// Percent-encodes text for a path or query.
-#[must_use]
-pub fn encode(text: &str) -> String {
-    let mut out = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
-}
-
 /// Writes the request. A body without a `Content-Length` is chunked. A failed write is returned as
 /// the inner error, because a response may still follow it.
 pub fn send(

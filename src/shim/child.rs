@@ -172,31 +172,18 @@ pub(super) fn runc_message(dir: &Path) -> Option<String> {
     let text = std::fs::read(dir.join(RUNC_LOG)).unwrap_or_default();
     let tail = &text[text.len().saturating_sub(LOG_BYTES_MAX)..];
     let tail = String::from_utf8_lossy(tail);
-    tail.lines().rev().find_map(|line| {
-        line.contains("\"level\":\"error\"").then(|| json_field(line, "\"msg\":\"")).flatten()
-    })
+    tail.lines().rev().find_map(error_message)
 }
 
-/// The text after `key` up to the closing quote, with the usual escapes resolved.
-fn json_field(line: &str, key: &str) -> Option<String> {
-    let rest = &line[line.find(key)? + key.len()..];
-    let mut out = String::new();
-    let mut chars = rest.chars();
-    loop {
-        match chars.next()? {
-            '"' => return Some(out),
-            '\\' => match chars.next()? {
-                'n' | 't' => out.push(' '),
-                'u' => {
-                    let hex: String = chars.by_ref().take(4).collect();
-                    let code = u32::from_str_radix(&hex, 16).ok()?;
-                    out.push(char::from_u32(code).unwrap_or('\u{fffd}'));
-                }
-                other => out.push(other),
-            },
-            other => out.push(other),
-        }
+/// The message of a line of runc's log as one line of text, if its level is `error`.
+fn error_message(line: &str) -> Option<String> {
+    #[derive(serde::Deserialize)]
+    struct Entry {
+        level: String,
+        msg: String,
     }
+    let entry: Entry = serde_json::from_str(line).ok()?;
+    (entry.level == "error").then(|| entry.msg.replace(['\n', '\r', '\t'], " "))
 }
 
 /// Sets the size of the terminal behind `master`.
@@ -210,9 +197,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_field_extracts_runc_messages() {
-        let line = r#"{"level":"error","msg":"exec: \"nope\": not \u003cfound\u003e","time":"x"}"#;
-        assert_eq!(json_field(line, "\"msg\":\"").unwrap(), "exec: \"nope\": not <found>");
-        assert_eq!(json_field(r#"{"msg":"cut"#, "\"msg\":\""), None);
+    fn only_complete_errors_of_runc_are_reported() {
+        let line = r#"{"level":"error","msg":"exec: \"nope\":\nnot \u003cfound\u003e","time":"x"}"#;
+        assert_eq!(error_message(line).unwrap(), "exec: \"nope\": not <found>");
+        assert_eq!(error_message(&line.replace("error", "warning")), None);
+        assert_eq!(error_message(r#"{"level":"error","msg":"cut"#), None);
     }
 }

@@ -23,7 +23,7 @@ pub fn http(bytes: &[u8]) {
         other => assert_eq!(other, Err(head::HeadError::TooMany)),
     }
     std::hint::black_box((request.is_long_running(), request.is_upload()));
-    if let Ok(path) = query::decode(request.unversioned_path(), false) {
+    if let Ok(path) = query::decode_path(request.unversioned_path()) {
         std::hint::black_box(router::route(&request.method, &path));
     }
     if let Some(Ok(query)) = request.target.split_once('?').map(|(_, text)| Query::parse(text)) {

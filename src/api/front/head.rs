@@ -3,7 +3,7 @@
 //! **Invariant.** The output of [`RequestHead::to_upstream`] has exactly one framing, so the front
 //! end and the upstream server always agree on where a request ends.
 
-use crate::query::{Query, decode};
+use crate::query::{Query, decode_path};
 
 /// Maximum number of headers in one message.
 pub(super) const HEADERS_MAX: usize = 100;
@@ -213,7 +213,7 @@ impl RequestHead {
     #[must_use]
     pub(super) fn is_long_running(&self) -> bool {
         // An invalid path or query is rejected immediately.
-        let path = decode(self.unversioned_path(), false).unwrap_or_default();
+        let path = decode_path(self.unversioned_path()).unwrap_or_default();
         let query = || Query::parse(self.target.split_once('?').map_or("", |(_, query)| query));
         match path.rsplit_once('/') {
             Some(("/images", "create" | "load") | ("", "events")) => true,

@@ -13,7 +13,7 @@ use super::head::{Framing, RequestHead};
 use crate::access::Access;
 use crate::errors::ApiError;
 use crate::masking::mask_body;
-use crate::query::decode;
+use crate::query::decode_path;
 use crate::router::{Route, route};
 
 /// A read-only client gets an error instead of a larger response.
@@ -25,7 +25,7 @@ pub(super) fn is_required(head: &RequestHead, access: Access) -> bool {
     let is_stream = |path: String| {
         matches!(route(&head.method, &path), Route::Events | Route::ContainerStats(_))
     };
-    access == Access::ReadOnly && !decode(head.unversioned_path(), false).is_ok_and(is_stream)
+    access == Access::ReadOnly && !decode_path(head.unversioned_path()).is_ok_and(is_stream)
 }
 
 /// Reads the rest of a body whose first bytes are in `buffer`, and returns it masked. A body

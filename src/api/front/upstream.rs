@@ -16,7 +16,7 @@ use super::head::RequestHead;
 use crate::access::Access;
 use crate::errors::ApiError;
 use crate::handlers::container;
-use crate::query::decode;
+use crate::query::decode_path;
 use crate::router::{Route, route};
 use crate::version::split;
 
@@ -41,7 +41,7 @@ pub(super) fn authorize(
 ) -> Result<Destination, ApiError> {
     let node = if access == Access::Peer { None } else { take_node(head)? };
     let path = head.target.split('?').next().unwrap_or("");
-    let path = match split(path).and_then(|(_, path)| decode(path, false)) {
+    let path = match split(path).and_then(|(_, path)| decode_path(path)) {
         // The API server reports this without closing the connection.
         Err(_) if access == Access::Full => return Ok(Destination::Local),
         path => path?,

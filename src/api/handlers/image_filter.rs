@@ -1,5 +1,6 @@
 //! Filters of the image list. The current time is an argument.
 
+use glob::{MatchOptions, Pattern};
 use jiff::tz::TimeZone;
 use skep_base::duration::parse_duration;
 use skep_model::image::record::ImageRecord;
@@ -67,7 +68,7 @@ fn parse_local_time(text: &str) -> Option<jiff::Timestamp> {
     TimeZone::tzif("", &rules).unwrap_or(TimeZone::UTC).to_timestamp(time).ok()
 }
 
-/// Applies `reference=name` and `reference=name:tag`, with `*` for any text without a slash. Drops
+/// Applies `reference=name` and `reference=name:tag`, which may have wildcards. Drops
 /// the tags that do not match, and returns whether any tag or digest does.
 pub(super) fn filter_references(image: &mut ImageRecord, filters: &Filters) -> bool {
     let is_match = |name: &String| {
@@ -81,19 +82,14 @@ pub(super) fn filter_references(image: &mut ImageRecord, filters: &Filters) -> b
         || image.repo_digests.iter().any(is_match)
 }
 
-/// Whether `pattern` matches all of `text`. `*` matches any text without a slash.
+/// Whether `pattern` matches all of `text`, as in Go's `path.Match`. No wildcard matches a slash, and
+/// an invalid pattern matches nothing.
 fn matches(pattern: &str, text: &str) -> bool {
-    match pattern.split_once('*') {
-        None => pattern == text,
-        Some((before, after)) => text.strip_prefix(before).is_some_and(|rest| {
-            let end = rest.find('/').unwrap_or(rest.len());
-            rest.char_indices()
-                .map(|(at, _)| at)
-                .chain([rest.len()])
-                .take_while(|at| *at <= end)
-                .any(|at| matches(after, &rest[at..]))
-        }),
-    }
+    // In the crate's syntax, `**` crosses slashes, and `[!` starts a negated class.
+    let mut characters = Vec::from_iter(pattern.replace("[^", "[!").chars());
+    characters.dedup_by(|next, previous| (*previous, *next) == ('*', '*'));
+    let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
+    Pattern::new(&String::from_iter(characters)).is_ok_and(|it| it.matches_with(text, options))
 }
 
 #[cfg(test)]
@@ -135,5 +131,8 @@ mod tests {
     fn reference_wildcards_do_not_match_slashes() {
         assert!(matches("web", "web") && matches("web:*", "web:1") && matches("*", "web"));
         assert!(matches("reg*/b*", "registry/bb") && !matches("*", "a/b") && !matches("we", "web"));
+        assert!(matches("w?b:[0-9]", "web:1") && matches("web:[^2]", "web:1"));
+        assert!(matches("**b", "web") && !matches("**", "a/b") && !matches("[", "["));
+        assert!(!matches(&("*a".repeat(30) + "x"), &"a".repeat(60)));
     }
 }

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use skep_base::hex;
 use skep_daemon::engine::Engine;
 use skep_daemon::error::RequestError;
 use skep_daemon::handle::SwarmState;
@@ -246,7 +247,7 @@ fn random_name() -> Result<String, ApiError> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
         .map_err(|error| ApiError::new(500, format!("cannot generate a volume name: {error}")))?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(&bytes))
 }
 
 fn find_volume(engine: &dyn Engine, name: &DataName) -> Result<Volume, ApiError> {

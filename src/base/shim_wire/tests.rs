@@ -1,6 +1,7 @@
 //! Tests of the shim protocol: golden bytes and malformed input.
 
 use super::*;
+use crate::hex;
 
 fn state() -> State {
     let exit = Exit {
@@ -39,7 +40,7 @@ fn golden_bytes_of_version_one() {
     ];
     let hex = |bytes: &[u8]| {
         let end = bytes.iter().rposition(|b| *b != 0).map_or(0, |n| n + 1);
-        let digits: String = bytes[..end].iter().map(|b| format!("{b:02x}")).collect();
+        let digits = hex::encode(&bytes[..end]);
         format!("{digits} +{}", bytes.len() - end)
     };
     let mut out = String::new();

@@ -24,14 +24,15 @@ use std::time::Duration;
 
 use serde::Serialize;
 use skep_base::encoding::FEATURE_LEVEL;
+pub(crate) use skep_base::percent::encode;
 use skep_model::engine::ErrorBody;
 use skep_model::engine::reflect::Reflect;
 use skep_model::engine::system::Info;
 use skep_model::engine::task::LOCAL_VIEW_HEADER;
 use skep_model::error_code::{self, ErrorCode};
 use skep_model::problem::Problem;
+pub(crate) use skep_os::http_client::Body;
 use skep_os::http_client::{self, SendError};
-pub(crate) use skep_os::http_client::{Body, encode};
 use ureq_proto::http::request::Builder;
 use ureq_proto::http::{HeaderMap, Request};
 

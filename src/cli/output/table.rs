@@ -2,6 +2,9 @@
 //! names.
 
 use std::cmp::Ordering;
+use std::io::Write;
+
+use tabwriter::TabWriter;
 
 const WIDTH_MIN: usize = 10;
 const PADDING: usize = 3;
@@ -9,30 +12,11 @@ const PADDING: usize = 3;
 /// Aligns tab-separated cells in columns. The last cell of a line is not padded.
 #[must_use]
 pub(crate) fn align(lines: &[String]) -> String {
-    let rows: Vec<Vec<&str>> = lines.iter().map(|line| line.split('\t').collect()).collect();
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns)
-        .map(|column| {
-            let padded = rows.iter().filter(|row| column + 1 < row.len());
-            padded
-                .map(|row| row[column].chars().count() + PADDING)
-                .max()
-                .unwrap_or(0)
-                .max(WIDTH_MIN)
-        })
-        .collect();
-    let mut out = String::new();
-    for row in rows {
-        for (column, cell) in row.iter().enumerate() {
-            out.push_str(cell);
-            if column + 1 < row.len() {
-                let blanks = widths[column] - cell.chars().count();
-                out.extend(std::iter::repeat_n(' ', blanks));
-            }
-        }
-        out.push('\n');
-    }
-    out
+    let mut writer = TabWriter::new(Vec::new()).minwidth(WIDTH_MIN - PADDING).padding(PADDING);
+    // Writing to memory does not fail.
+    let written = lines.iter().try_for_each(|line| writeln!(writer, "{line}"));
+    let bytes = written.ok().and_then(|()| writer.into_inner().ok()).unwrap_or_default();
+    String::from_utf8(bytes).unwrap_or_default()
 }
 
 /// Compares names so that numbers inside them count as numbers: `web.2` before `web.10`.
@@ -77,6 +61,12 @@ mod tests {
         assert_eq!(align(&lines), "ID             NAME      PORTS\nhdro64vhln4e   cons      \n");
         let header = ["ID\tNAME\tMODE\tREPLICAS\tIMAGE\tPORTS".to_owned()];
         assert_eq!(align(&header), "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n");
+    }
+
+    #[test]
+    fn a_wide_character_takes_two_columns() {
+        let lines = ["NAME\tMODE", "数据库服务\tglobal"].map(str::to_owned);
+        assert_eq!(align(&lines), "NAME         MODE\n数据库服务   global\n");
     }
 
     #[test]

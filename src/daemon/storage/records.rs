@@ -161,6 +161,7 @@ pub(crate) enum RecordsError {
 #[cfg(test)]
 mod tests {
     use expect_test::{ExpectFile, expect_file};
+    use skep_base::hex;
     use skep_model::fixture as sample;
 
     use super::*;
@@ -202,7 +203,7 @@ mod tests {
         let path = TaskRecord::path(&data, id);
         std::fs::create_dir_all(data.task(id)).unwrap();
         written.write(&data).unwrap();
-        let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let line = |line: &[u8]| hex::encode(line);
         let lines: Vec<String> = std::fs::read(&path).unwrap().chunks(32).map(line).collect();
         let now = expect_file!["../../../tests/data/wire/task-record-3.hex"];
         now.assert_eq(&(lines.join("\n") + "\n"));
@@ -224,7 +225,7 @@ mod tests {
         let fence = Fence { epoch: 1, term: 2, index: 300 };
         write_fence(&data, fence).unwrap();
         let bytes = std::fs::read(fence_path(&data)).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         expect_file!["../../../tests/data/wire/worker-fence-1.hex"].assert_eq(&(hex + "\n"));
         assert_eq!(read_fence(&data).unwrap(), fence);
         remove_fence(&data).unwrap();

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK, S_IFMT};
 use ring::digest::{Context, SHA256};
+use skep_base::hex;
 use skep_model::edits::DIRECTORY;
 use skep_model::engine::volume::DataVersion;
 
@@ -98,12 +99,12 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<Content> {
         }
         let digest = match status.is_dir() {
             true => DIRECTORY.to_owned(),
-            false => to_hex(&entry_hash.finish().as_ref()[..ENTRY_DIGEST_BYTES]),
+            false => hex::encode(&entry_hash.finish().as_ref()[..ENTRY_DIGEST_BYTES]),
         };
         version.entries.insert(entry_key(name), digest);
         paths.insert(entry_key(name), name.to_owned());
     }
-    version.digest = to_hex(hash.finish().as_ref());
+    version.digest = hex::encode(hash.finish());
     Some(Content { version, paths })
 }
 
@@ -113,8 +114,4 @@ fn entry_key(relative: &Path) -> String {
         chunk.valid().replace('\\', "\\\\") + &chunk.invalid().escape_ascii().to_string()
     };
     chunks.map(escape).collect()
-}
-
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -225,6 +225,8 @@ fn nonce(counter: u64) -> Nonce {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     const SENDER: Salt = Salt([1; SALT_BYTES]);
@@ -249,7 +251,7 @@ mod tests {
     /// The layout is frozen, because other releases must read it.
     #[test]
     fn wire_format_is_stable() {
-        let hex: String = sealed().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&sealed());
         let expected = "110302020202010101010101010101010101\
                     00000000004d";
         assert_eq!(&hex[..48], expected);

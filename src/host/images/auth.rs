@@ -91,20 +91,6 @@ pub(super) fn basic_auth_header(username: &str, password: &str) -> String {
     format!("Basic {}", base64::encode(format!("{username}:{password}").as_bytes()))
 }
 
-/// Percent-encodes a value for a query or form.
-pub(super) fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
-                out.push(char::from(byte));
-            }
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,6 +146,5 @@ mod tests {
             basic_auth_header("Aladdin", "open sesame"),
             "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
         );
-        assert_eq!(percent_encode("a/b:c d~é"), "a%2Fb%3Ac%20d~%C3%A9");
     }
 }

@@ -138,13 +138,14 @@ pub(super) fn sync_directory(path: &Path) -> Result<()> {
 mod tests {
     use expect_test::expect_file;
     use skep_base::encoding::wire;
+    use skep_base::hex;
     use skep_model::image::record::Healthcheck;
 
     use super::*;
 
     fn hex<T: Stored>(value: &T) -> String {
         let bytes = wire::encode(T::KIND, T::VERSION, value, 1 << 20).unwrap();
-        let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let line = |line: &[u8]| hex::encode(line);
         bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n") + "\n"
     }
 

@@ -243,6 +243,7 @@ fn parse_roots(roots: Vec<Vec<u8>>) -> Result<Vec<Root>, PkiError> {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use skep_base::hex;
     use skep_base::id::{ClusterId, NodeId};
     use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
 
@@ -258,7 +259,7 @@ mod tests {
             received: Wall(300),
         };
         let bytes = postcard::to_vec(&file).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         expect_test::expect_file!["../../../tests/data/wire/credentials-1.hex"]
             .assert_eq(&(hex + "\n"));
         let CredentialsFile { key, certificate, roots, received } = file;
@@ -266,7 +267,7 @@ mod tests {
         let key = secret.seal_with([0x22; 32], PURPOSE, &certificate, &key);
         let bytes =
             postcard::to_vec(&CredentialsFile { key, certificate, roots, received }).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         expect_test::expect_file!["../../../tests/data/wire/credentials-2.hex"]
             .assert_eq(&(hex + "\n"));
     }

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 
 use ring::digest::{SHA256, digest};
 use skep_base::encoding::wire::Kind;
+use skep_base::hex;
 use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;
 use skep_model::protocol::delivery::{Content, Contents, Key};
@@ -160,7 +161,7 @@ impl SealedCopies {
             // A repository's name can be longer than a file's.
             Key::Registry(name) => {
                 let hash = digest(&SHA256, name.as_bytes());
-                let hex: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+                let hex = hex::encode(&hash.as_ref());
                 format!("registry-{hex}")
             }
         })
@@ -202,8 +203,7 @@ mod tests {
             skep_base::encoding::wire::encode(Kind::SEALED_KEY, VERSION, &[7u8; 32], 1_024),
             skep_base::encoding::wire::encode(Kind::SEALED_COPY, VERSION, &sealed, 1_024),
         ];
-        let hex =
-            |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |bytes: Vec<u8>| hex::encode(&bytes);
         expect_test::expect_file!["../../../tests/data/wire/sealed-copy-1.hex"]
             .assert_eq(&frames.map(|frame| hex(frame.unwrap()) + "\n").concat());
     }

@@ -53,6 +53,7 @@ impl Sealer {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
     use skep_base::id::{ClusterId, NodeId};
     use skep_model::site::{Answer, Invitation, Member, Question, Standing};
 
@@ -83,7 +84,7 @@ mod tests {
         for (nonce, message) in (1..).zip(messages()) {
             let datagram = key.seal_with([nonce; NONCE_LEN], &message).unwrap();
             assert_eq!((datagram.len(), key.open(&datagram)), (DATAGRAM_BYTES, Some(message)));
-            text.extend(datagram.iter().map(|byte| format!("{byte:02x}")));
+            text += &hex::encode(&datagram);
             text.push('\n');
         }
         expect_test::expect_file!["../../../tests/data/wire/site-messages-level-13.hex"]

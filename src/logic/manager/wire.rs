@@ -230,6 +230,7 @@ pub fn decode_description(bytes: &[u8]) -> Result<(NodeDescription, u32), CodecE
 mod tests {
 
     use expect_test::expect_file;
+    use skep_base::hex;
     use skep_base::id::NodeId;
     use skep_model::fixture as sample;
     use skep_model::service::ServiceSpec;
@@ -241,7 +242,7 @@ mod tests {
     fn description_encoding_is_frozen() {
         let description = sample::node().description;
         let bytes = encode_description_with_level(&description, 7, 1).unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_file!["../../../tests/data/wire/description-3.hex"].assert_eq(&format!("{text}\n"));
         assert_eq!(decode_description(&bytes).unwrap(), (description, 7));
     }

@@ -124,6 +124,7 @@ mod tests {
     use std::fmt::Write as _;
 
     use expect_test::{expect, expect_file};
+    use skep_base::hex;
 
     use super::*;
     use crate::manager::wire;
@@ -199,7 +200,7 @@ mod tests {
     fn the_access_of_nodes_has_golden_bytes_and_is_left_out_for_older_nodes() {
         let update = records().full_update();
         let bytes = wire::encode_mesh(&update, 6).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         expect_file!["../../../tests/data/wire/node-access-level-6.txt"]
             .assert_eq(&format!("{hex}\n"));
         assert_eq!(wire::decode_mesh(&bytes).unwrap(), update);

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 
 use expect_test::{Expect, expect, expect_file};
+use skep_base::hex;
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
 use skep_model::label;
 use skep_model::protocol::route::{
@@ -447,8 +448,7 @@ fn update_encoding_is_frozen() {
     };
     let bytes = wire::encode_mesh(&update, 1).unwrap();
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update);
-    let lines =
-        bytes.chunks(32).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect());
+    let lines = bytes.chunks(32).map(|line| hex::encode(line));
     let lines: Vec<String> = lines.collect();
     expect_file!["../../../tests/data/wire/mesh-1.hex"].assert_eq(&(lines.join("\n") + "\n"));
 }
@@ -526,7 +526,7 @@ fn hostnames_are_sent_from_level_6() {
     assert_eq!(encode("db", 5), encode("", 1));
     let bytes = encode("db", 6);
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update("db"));
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(&bytes);
     expect_file!["../../../tests/data/wire/hostnames-level-6.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
 }
@@ -574,7 +574,7 @@ fn fallback_flags_are_sent_from_level_8() {
     assert_eq!(wire::encode_mesh(&with, 7).unwrap(), wire::encode_mesh(&without, 1).unwrap());
     let bytes = wire::encode_mesh(&with, 8).unwrap();
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), with);
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(&bytes);
     expect_file!["../../../tests/data/wire/fallback-level-8.txt"]
         .assert_eq(&format!("mesh.task {hex}\n"));
 }

@@ -91,6 +91,8 @@ pub(crate) fn exceeds(fence: Fence, limit: Fence) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     fn encoded_record(removed_services: Vec<ServiceId>) -> String {
@@ -101,7 +103,7 @@ mod tests {
         else {
             panic!("the record fits")
         };
-        let text: String = resource.payload.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&resource.payload);
         text + "\n"
     }
 

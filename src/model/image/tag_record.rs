@@ -45,13 +45,15 @@ impl TagRecord {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     #[test]
     fn the_record_has_golden_bytes() {
         let record = TagRecord([((ServiceId::new(7), "app:1".to_owned()), Digest([3; 32]))].into());
         let bytes = record.encode().unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../../tests/data/wire/image-tags-1.hex"]
             .assert_eq(&format!("{text}\n"));
         assert_eq!(TagRecord::decode(&bytes), Ok(record));

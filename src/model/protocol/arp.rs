@@ -99,6 +99,8 @@ pub fn decode(floating_ip: Ipv4Addr, packet: &[u8]) -> Option<Packet> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     const IP: Ipv4Addr = Ipv4Addr::new(192, 168, 1, 50);
@@ -110,7 +112,7 @@ mod tests {
         let mut golden = String::new();
         for kind in [Kind::Probe, Kind::Claim, Kind::Announce, Kind::Release] {
             let mut bytes = encode(IP, MAC, kind, RANK);
-            let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+            let hex = hex::encode(&bytes);
             golden += &format!("{kind:?} {hex}\n");
             assert!((0..PACKET_BYTES).all(|length| decode(IP, &bytes[..length]).is_none()));
             // Ethernet pads short frames.

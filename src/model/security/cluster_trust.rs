@@ -148,6 +148,8 @@ impl std::fmt::Debug for ClusterTrust {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     fn trust() -> ClusterTrust {
@@ -165,7 +167,7 @@ mod tests {
     }
 
     fn hex(bytes: &[u8]) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+        hex::encode(&bytes) + "\n"
     }
 
     #[test]

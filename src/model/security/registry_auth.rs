@@ -80,6 +80,8 @@ pub fn used_by(service: &Service) -> impl Iterator<Item = String> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     #[test]
@@ -91,7 +93,7 @@ mod tests {
             RegistryAuth::RegistryToken("pw3".to_owned()),
         ] {
             let bytes = record.encode().unwrap();
-            text.extend(bytes.iter().map(|byte| format!("{byte:02x}")));
+            text += &hex::encode(&bytes);
             text.push('\n');
             assert!(!format!("{record:?}").contains("pw"));
             assert_eq!(RegistryAuth::decode(&bytes), Ok(record));

@@ -112,6 +112,7 @@ impl Autolock {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use skep_base::hex;
 
     use super::*;
 
@@ -154,7 +155,7 @@ mod tests {
         let mut text = String::new();
         for record in records {
             let bytes = record.encode().unwrap();
-            text += &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+            text += &hex::encode(&bytes);
             text.push('\n');
             assert_eq!(Autolock::decode(&bytes), Ok(record));
             assert!(Autolock::decode(&bytes[..bytes.len() - 1]).is_err());

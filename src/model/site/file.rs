@@ -12,6 +12,7 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
+use skep_base::hex;
 use skep_base::text_file;
 
 use crate::cluster::KEPT_MANAGERS_MAX;
@@ -54,18 +55,14 @@ pub struct SiteFileError {
 impl fmt::Display for SiteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(KEY_PREFIX)?;
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-        write!(f, "-{:08x}", crc32fast::hash(&self.0))
+        write!(f, "{}-{:08x}", hex::encode(self.0), crc32fast::hash(&self.0))
     }
 }
 
 impl SiteKey {
     fn parse(text: &str) -> Option<Self> {
-        let digits = text.strip_prefix(KEY_PREFIX)?;
-        let mut key = Self([0; 32]);
-        for (index, byte) in key.0.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(digits.get(2 * index..2 * index + 2)?, 16).ok()?;
-        }
+        let (digits, _checksum) = text.strip_prefix(KEY_PREFIX)?.split_once('-')?;
+        let key = Self(hex::decode(digits)?.try_into().ok()?);
         (key.to_string() == text).then_some(key)
     }
 }

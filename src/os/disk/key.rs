@@ -104,6 +104,8 @@ fn write(path: &Path, key: &LogKey, secret: Option<&Secret>) -> Result<(), KeyEr
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     /// A failure means that logs from an older release cannot be opened. Add a new version instead.
@@ -114,7 +116,7 @@ mod tests {
         let bytes =
             state_file::encode(Path::new("log.key"), Kind::LOG_KEY, VERSION_SEALED, &sealed)
                 .unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         expect_test::expect_file!["../../../tests/data/wire/log-key-2.hex"]
             .assert_eq(&(hex + "\n"));
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 use expect_test::{ExpectFile, expect_file};
 use skep_base::encoding::wire;
 use skep_base::encoding::wire::{Entry, HardState, Kind, LogRecord, RECORD_BYTES_MAX};
+use skep_base::hex;
 use skep_base::id::NodeId;
 
 use super::crypto::LogKey;
@@ -30,7 +31,7 @@ fn records() -> Vec<LogRecord> {
 
 /// Lines of 32 bytes.
 fn hex(bytes: &[u8]) -> String {
-    let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let line = |line: &[u8]| hex::encode(line);
     bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n") + "\n"
 }
 

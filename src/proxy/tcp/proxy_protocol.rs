@@ -52,6 +52,8 @@ fn same_family(from: SocketAddr, to: SocketAddr) -> (IpAddr, IpAddr) {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     /// Covers both address families.
@@ -74,7 +76,7 @@ mod tests {
         ] {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
             assert_eq!(String::from_utf8(version_1(from, to)).unwrap(), v1);
-            let hex: String = version_2(from, to).iter().map(|b| format!("{b:02x}")).collect();
+            let hex = hex::encode(&version_2(from, to));
             assert_eq!(hex, v2.replace(' ', ""));
         }
     }

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use skep_base::encoding::wire;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::{Kind, WireError};
+use skep_base::hex;
 
 use super::member::id;
 use crate::codec::{
@@ -70,7 +71,7 @@ fn records() -> Vec<Entry> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&bytes)
 }
 
 #[test]

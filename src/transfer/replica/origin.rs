@@ -119,12 +119,13 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use skep_base::encoding::wire;
+    use skep_base::hex;
 
     use super::*;
 
     #[test]
     fn formats_are_stable() {
-        let hex = |bytes: Vec<u8>| String::from_iter(bytes.iter().map(|it| format!("{it:02x}")));
+        let hex = |bytes: Vec<u8>| hex::encode(&bytes);
         let counts = Counts::from([(Tree::key(&"data".into()).into_bytes(), 300)]);
         let members = [("data".into(), (2, 300))].into();
         let stored =

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 
+use skep_base::hex;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Wall};
 use skep_model::data_name::DataName;
@@ -115,7 +116,7 @@ fn the_messages_have_golden_bytes() {
     let lines = messages.map(|message| {
         let mut bytes = Vec::new();
         write_frame(&mut bytes, &message, &[]).unwrap();
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+        hex::encode(&bytes) + "\n"
     });
     expect_test::expect_file!["../../../tests/data/wire/volume-transfer-messages.hex"]
         .assert_eq(&lines.concat());
@@ -185,9 +186,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         is_damaged: true,
     };
     let encoded = messages.iter().map(postcard::to_vec).chain([postcard::to_vec(&state)]);
-    let lines = encoded.map(|bytes| {
-        bytes.unwrap().iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
-    });
+    let lines = encoded.map(|bytes| hex::encode(&bytes.unwrap()) + "\n");
     expect_test::expect_file!["../../../tests/data/wire/standby-rounds.hex"]
         .assert_eq(&lines.collect::<String>());
 }
@@ -255,7 +254,7 @@ fn the_requests_about_a_kept_history_keep_their_encoding() {
     ];
     let lines = actions.map(|action| {
         let bytes = postcard::to_vec(&NodeAction::History(action)).unwrap();
-        String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))) + "\n"
+        hex::encode(&bytes) + "\n"
     });
     expect_test::expect_file!["../../../tests/data/wire/kept-history-requests-level-14.hex"]
         .assert_eq(&lines.concat());

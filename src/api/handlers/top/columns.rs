@@ -98,16 +98,10 @@ fn clock_time(duration: Duration) -> String {
 
 /// `HH:MM` for a process that started today, otherwise a date such as `Dec24`.
 fn start_time(process: &Process, host: &Host) -> String {
-    const MONTHS: [&str; 12] =
-        ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let now = Duration::from_micros(host.now.0);
-    let start = now.saturating_sub(process.elapsed).as_secs();
-    if start / DAY_SECS == now.as_secs() / DAY_SECS {
-        return format!("{:02}:{:02}", start / 3600 % 24, start / 60 % 60);
-    }
-    let (_, month, day) = Wall(start * 1_000_000).date();
-    let name = (1..).zip(MONTHS).find(|(number, _)| *number == month).map_or("", |(_, name)| name);
-    format!("{name}{day:02}")
+    let start = Duration::from_micros(host.now.0).saturating_sub(process.elapsed);
+    let start = Wall(start.as_secs() * 1_000_000).civil();
+    let format = if start.date() == host.now.civil().date() { "%H:%M" } else { "%b%d" };
+    start.strftime(format).to_string()
 }
 
 /// The name of a pseudo-terminal, which is the only kind of terminal that a container gets.

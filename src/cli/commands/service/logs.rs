@@ -7,6 +7,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use skep_base::duration::parse_duration;
 use skep_base::escape;
+use skep_base::percent;
 use skep_model::engine::service::Service;
 use skep_model::engine::stream::LogOrigin;
 use skep_model::engine::task::{LocalTasks, Task};
@@ -305,25 +306,9 @@ fn split_word(text: &[u8]) -> (&[u8], &[u8]) {
     }
 }
 
-/// Decodes URL escapes.
+/// Decodes a name or a value of a line's details. Invalid text stays as it is.
 fn decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::new();
-    let mut offset = 0;
-    while offset < bytes.len() {
-        let hex = text.get(offset + 1..offset + 3).and_then(|hex| u8::from_str_radix(hex, 16).ok());
-        match (bytes[offset], hex) {
-            (b'%', Some(byte)) => {
-                out.push(byte);
-                offset += 3;
-                continue;
-            }
-            (b'+', _) => out.push(b' '),
-            (byte, _) => out.push(byte),
-        }
-        offset += 1;
-    }
-    String::from_utf8_lossy(&out).into_owned()
+    percent::decode_query(text).unwrap_or_else(|| text.to_owned())
 }
 
 #[cfg(test)]
@@ -365,6 +350,6 @@ mod tests {
 
     #[test]
     fn url_escapes_are_decoded() {
-        assert_eq!(decode("a%2Cb+c%"), "a,b c%");
+        assert_eq!([decode("a%2Cb+c"), decode("5%")], ["a,b c", "5%"]);
     }
 }

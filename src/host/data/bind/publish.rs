@@ -209,10 +209,9 @@ pub(super) fn unused_path(path: &Path) -> PathBuf {
 
 /// `NAME.replaced-DATE-NUMBER`.
 pub(crate) fn unused_name(path: &Path) -> String {
-    let (name, (year, month, day)) =
-        (path.file_name().unwrap_or_default().to_string_lossy(), clock::wall().date());
+    let date = clock::wall().civil().strftime("%Y%m%d").to_string();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     let name = &name[..name.floor_char_boundary(220)];
-    let mut names =
-        (1..u32::MAX).map(|number| format!("{name}.replaced-{year}{month:02}{day:02}-{number}"));
+    let mut names = (1..u32::MAX).map(|number| format!("{name}.replaced-{date}-{number}"));
     names.find(|it| path.with_file_name(it).symlink_metadata().is_err()).unwrap_or_default()
 }

@@ -417,6 +417,7 @@ impl Volumes {
 #[cfg(test)]
 mod tests {
     use skep_base::encoding::wire;
+    use skep_base::hex;
     use skep_base::id::TaskId;
     use skep_model::service::{Mount, MountKind};
 
@@ -476,8 +477,7 @@ mod tests {
         let claims =
             Claims::from([("data".into(), ClaimedCopy { stamp, generation: 3, ..<_>::default() })]);
         let record = Record { node, claims, removed: vec![299] };
-        let hex =
-            |bytes: Vec<u8>| -> String { bytes.iter().map(|it| format!("{it:02x}")).collect() };
+        let hex = |bytes: Vec<u8>| -> String { hex::encode(&bytes) };
         let stamp = StoredStamp { stamp, node };
         let stamp = hex(wire::encode(Kind::VOLUME_STAMP, VERSION, &stamp, 99).unwrap());
         let claims = hex(wire::encode(Kind::NODE_CLAIMS, VERSION, &record, 99).unwrap());

@@ -558,6 +558,7 @@ fn check_no_writer(
 #[cfg(test)]
 mod tests {
     use skep_base::encoding::wire;
+    use skep_base::hex;
 
     use super::*;
 
@@ -618,7 +619,7 @@ mod tests {
         let record = Record { disk, is_directory: true, inner_disks, real_path, abandoned_id };
         let records = Records::from([("/ssd/db".into(), record)]);
         let bytes = wire::encode(Kind::DATA_DISKS, VERSION, &records, 99).unwrap();
-        let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let text = hex::encode(&bytes);
         expect_test::expect_file!["../../../../tests/data/wire/data-disks-level-14.hex"]
             .assert_eq(&format!("{text}\n"));
     }

@@ -28,6 +28,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use skep_archive::open_child_on_same_mount;
 use skep_base::encoding::wire::Kind;
+use skep_base::hex;
 use skep_base::id::TaskId;
 use skep_base::io_error::ignore_not_found;
 use skep_base::sync::Mutex;
@@ -277,7 +278,7 @@ impl Volumes {
     pub fn anonymous_name(task: TaskId, target: &str) -> DataName {
         let target = normalize_target(target);
         let digest = ring::digest::digest(&ring::digest::SHA256, target.as_bytes());
-        let suffix: String = digest.as_ref()[..16].iter().map(|b| format!("{b:02x}")).collect();
+        let suffix = hex::encode(&digest.as_ref()[..16]);
         DataName::new(format!("{:032x}{suffix}", task.0.0))
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the volume store.
 
+use skep_base::hex;
 use skep_model::data_name::DataName;
 
 use super::*;
@@ -63,7 +64,7 @@ fn metadata_encoding_is_frozen_and_corruption_keeps_the_volume() {
     let bytes =
         skep_base::encoding::wire::encode(Kind::VOLUME, METADATA_VERSION, &metadata, 1 << 10)
             .unwrap();
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(&bytes);
     expect_test::expect_file!["../../../../tests/data/wire/volume-1.hex"]
         .assert_eq(&format!("{hex}\n"));
     let created = volumes.create(&"data".into(), &metadata.labels, &Labels::new()).unwrap();

@@ -1,5 +1,6 @@
 //! Round-trip and random-input tests for the compact encoding.
 
+use skep_base::hex;
 use skep_base::rng::Rng;
 
 use super::*;
@@ -76,7 +77,7 @@ fn wire_format_is_stable() {
     let tags = tagged(&[digest_entry(id("a", 2))]);
     let hex = |message| {
         let bytes = write(&message, &tags).unwrap();
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+        hex::encode(&bytes)
     };
     let messages: Vec<String> = messages().into_iter().map(hex).collect();
     expect_test::expect![[r#"

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use log::debug;
 use serde::Deserialize;
+use skep_base::percent;
 use skep_base::sync::Mutex;
 use skep_model::image::reference::{DEFAULT_DOMAIN, Reference};
 use ureq::Body;
@@ -21,7 +22,7 @@ use super::agent::{Agents, authority, is_insecure, origin, redirect_target};
 use super::mirror::Mirror;
 use super::response::{Failure, Reply, header, read_body};
 use super::tls::{TlsConnector, is_client_rejected};
-use crate::images::auth::{self, Challenge, Credentials, parse_challenge, percent_encode};
+use crate::images::auth::{self, Challenge, Credentials, parse_challenge};
 use crate::images::error::{ImageError, Result, is_timeout};
 use crate::images::manifest;
 
@@ -287,7 +288,7 @@ impl<'a> Endpoint<'a> {
                 let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.path));
                 let scope = (!request.is_login).then_some(scope);
                 let encode = |(key, value): (_, Option<String>)| {
-                    Some(format!("{key}={}", percent_encode(&value?)))
+                    Some(format!("{key}={}", percent::encode(&value?)))
                 };
                 let pairs = [("service", service), ("scope", scope)].into_iter();
                 let query = pairs.filter_map(encode).collect::<Vec<_>>().join("&");
@@ -317,7 +318,7 @@ impl<'a> Endpoint<'a> {
         let (url, form);
         let mut request = Request::get("get a token from", realm);
         if let Some(Credentials::IdentityToken(token)) = credentials {
-            let token = percent_encode(token);
+            let token = percent::encode(token);
             form = format!("grant_type=refresh_token&{query}&client_id=skep&refresh_token={token}");
             request.form = Some(&form);
         } else {

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use skep_base::hex;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::time::Wall;
 use skep_model::security::validity::{CERTIFICATE_LIFETIME, Validity};
@@ -117,7 +118,7 @@ fn file_format_is_stable() {
     let mut text = String::new();
     for file in files {
         let bytes = postcard::to_vec(&file).unwrap();
-        text += &bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        text += &hex::encode(&bytes);
         text.push('\n');
     }
     expect_test::expect_file!["../../../../tests/data/wire/vault-1.hex"].assert_eq(&text);

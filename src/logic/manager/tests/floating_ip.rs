@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use skep_base::encoding::schema;
+use skep_base::hex;
 use skep_base::id::{NodeId, RequestId};
 use skep_model::cluster::Cluster;
 use skep_model::floating_ip::{FloatingIp, ProbeReport, Usage};
@@ -54,7 +55,7 @@ fn level_6_formats() {
         ("probe", messages),
     ];
     let lines = samples.map(|(name, bytes)| {
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         format!("{name} {hex}\n")
     });
     expect_test::expect_file!["../../../../tests/data/wire/floating-level-6.txt"]

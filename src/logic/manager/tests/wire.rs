@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::WireError;
+use skep_base::hex;
 use skep_base::id::{
     ConfigId, NetworkId, NodeId, RequestId, ResourceId, SecretId, ServiceId, TaskId,
 };
@@ -72,7 +73,7 @@ impl Golden {
         let bytes = encode(value, self.level).unwrap();
         assert_eq!(encode(value, FEATURE_LEVEL).unwrap(), bytes, "{name}");
         assert_eq!(format!("{:?}", decode(&bytes).unwrap()), format!("{value:?}"));
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         writeln!(self.text, "{name} {hex}").unwrap();
     }
 

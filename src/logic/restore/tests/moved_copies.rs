@@ -2,6 +2,8 @@
 //!
 //! In each, `web` ran on node 2, which never returns. It may have been updated before its data left.
 
+use skep_base::hex;
+
 use super::data::{NAMES, restored_with};
 use super::*;
 
@@ -89,7 +91,7 @@ fn moved_copies_have_golden_bytes_and_are_left_out_below_level_13() {
     let state = target("db", None, Some(300)).state.unwrap();
     assert_eq!(state.encode(12), LocalState::default().encode(12));
     let bytes = state.encode(13).unwrap();
-    let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = hex::encode(&bytes);
     expect_test::expect_file!["../../../../tests/data/wire/local-state-level-13.hex"]
         .assert_eq(&format!("{text}\n"));
     assert_eq!(LocalState::decode(&bytes), Ok(state));

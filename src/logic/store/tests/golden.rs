@@ -5,6 +5,7 @@
 
 use expect_test::{ExpectFile, expect_file};
 use skep_base::error_chain;
+use skep_base::hex;
 use skep_base::id::RequestId;
 use skep_base::time::Wall;
 use skep_model::entry::{Change, Entry};
@@ -16,7 +17,7 @@ use crate::store::Store;
 
 /// Formats as hex, 32 bytes per line.
 fn hex(bytes: &[u8]) -> String {
-    let line = |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let line = |line: &[u8]| hex::encode(line);
     bytes.chunks(32).map(line).collect::<Vec<_>>().join("\n") + "\n"
 }
 

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use proptest::prelude::*;
+use skep_base::hex;
 use skep_base::id::{NetworkId, NodeId, TaskId};
 
 use super::parts::{Reassembler, ReassemblyError, changes, stats};
@@ -120,7 +121,7 @@ fn samples() -> Vec<Message> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&bytes)
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use skep_base::encoding::wire;
 use skep_base::encoding::wire::Kind;
 use skep_base::encoding::wire::{Frame, WireError};
+use skep_base::hex;
 use skep_base::id::TaskId;
 
 use super::message::kinds;
@@ -125,7 +126,7 @@ fn frames_are_frozen_and_round_trip() {
     for message in messages().into_iter().chain(exec_messages()) {
         let mut bytes = Vec::new();
         message.encode_into(1, &mut bytes).unwrap();
-        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(&bytes);
         text += &format!("{hex}\n");
         let (frame, rest) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!((Message::decode(&frame).unwrap(), rest.len()), (message, 0));
@@ -138,7 +139,7 @@ fn volume_names_have_golden_bytes() {
     let message = Message::VolumeNames(["data".into()].into());
     let mut bytes = Vec::new();
     message.encode_into(2, &mut bytes).unwrap();
-    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(&bytes);
     expect_test::expect_file!["../../../../tests/data/wire/peer-volume-names-1.hex"]
         .assert_eq(&format!("{hex}\n"));
     let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
@@ -151,7 +152,7 @@ fn reachability_probes_have_golden_bytes() {
     for message in [Message::DialBack(":2377".to_owned()), Message::DialBackResult(true)] {
         let mut bytes = Vec::new();
         message.encode_into(6, &mut bytes).unwrap();
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
         let (frame, _rest) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame), Ok(message));
     }
@@ -182,7 +183,7 @@ fn image_use_queries_have_golden_bytes() {
     for message in [Message::ImageNames(vec![names]), Message::ImageUses(uses)] {
         let mut bytes = Vec::new();
         message.encode_into(4, &mut bytes).unwrap();
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
@@ -195,7 +196,7 @@ fn image_checks_have_golden_bytes() {
     for message in [Message::CheckImages(vec![TaskId::new(7)]), Message::ImagesStale(true)] {
         let mut bytes = Vec::new();
         message.encode_into(2, &mut bytes).unwrap();
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
@@ -239,7 +240,7 @@ fn image_transfers_have_golden_bytes() {
     ] {
         let mut bytes = Vec::new();
         message.encode_into(4, &mut bytes).unwrap();
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
         let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), message);
     }
@@ -264,7 +265,7 @@ fn the_restart_flag_reaches_only_peers_at_level_2() {
         register(true).encode_into(level, &mut bytes).unwrap();
         let (frame, _) = wire::split(&bytes, limit(kinds::PEER_REGISTER)).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), register(level == 2));
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
     }
     expect_test::expect![[r#"
         0f010100080000000103053a32333737
@@ -291,7 +292,7 @@ fn the_instance_reaches_only_peers_at_level_13() {
         register(9).encode_into(level, &mut bytes).unwrap();
         let (frame, _) = wire::split(&bytes, limit(kinds::PEER_REGISTER)).unwrap();
         assert_eq!(Message::decode(&frame).unwrap(), register(received));
-        text.extend(bytes.iter().map(|byte| format!("{byte:02x}")).chain(["\n".to_owned()]));
+        text += &(hex::encode(&bytes) + "\n");
     }
     expect_test::expect![[r#"
         0f01010003000000010300

@@ -1,5 +1,7 @@
 //! Golden bytes of the relay frames and of the relay route, and frames of later releases.
 
+use skep_base::hex;
+
 use super::*;
 use crate::protocol::control::{Change, Message};
 use crate::protocol::route::{OutboundOnlyPeer, OverlayKey, OverlayRoute, RelayRole, RelayRoute};
@@ -52,7 +54,7 @@ fn route_changes() -> [Message; 3] {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&bytes)
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests of the tunnel protocol: golden bytes, arbitrary splits and malformed input.
 
 use proptest::prelude::*;
+use skep_base::hex;
 
 use super::*;
 
@@ -37,7 +38,7 @@ fn samples() -> Vec<ControlFrame> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&bytes)
 }
 
 fn decode(chunks: &[&[u8]]) -> Result<(Vec<u8>, Vec<ControlFrame>), FrameError> {

@@ -233,6 +233,8 @@ impl Sink for ReplacedContent<'_> {
 
 #[cfg(test)]
 mod tests {
+    use skep_base::hex;
+
     use super::*;
 
     #[test]
@@ -271,9 +273,7 @@ mod tests {
             stamp: (12, 8, 6),
             boot_id: Some("boot".to_owned()),
         };
-        let line = |frame: Vec<u8>| {
-            String::from_iter(frame.iter().map(|byte| format!("{byte:02x}"))) + "\n"
-        };
+        let line = |frame: Vec<u8>| hex::encode(&frame) + "\n";
         let lines = [frames::encode(&records), frames::encode(&[deferred])].map(line);
         expect_test::expect_file!["../../../../tests/data/wire/checksums-level-14.txt"]
             .assert_eq(&lines.concat());

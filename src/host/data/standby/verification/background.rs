@@ -305,6 +305,7 @@ fn boot_id() -> String {
 #[cfg(test)]
 mod tests {
     use skep_base::encoding::wire;
+    use skep_base::hex;
 
     use super::*;
 
@@ -314,7 +315,7 @@ mod tests {
         let result =
             StoredResult { name: "data".into(), copy_id: Some(7), damaged, has_more: true };
         let bytes = wire::encode(Kind::VERIFICATION_RESULT, RESULT_VERSION, &result, 99).unwrap();
-        let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        let hex = hex::encode(&bytes);
         expect_test::expect_file!["../../../../../tests/data/wire/verification-level-14.txt"]
             .assert_eq(&(hex + "\n"));
     }

@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
 use skep_base::encoding::wire::{self, Kind};
+use skep_base::hex;
 use skep_base::id::{ClusterId, TaskId};
 use skep_model::data_name::DataName;
 use skep_model::service::Labels;
@@ -309,7 +310,7 @@ fn the_state_has_golden_bytes() {
     let lines = phases.map(|phase| {
         let state = State::new(CLUSTER, 300, phase).backdated();
         let bytes = wire::encode(Kind::VOLUME_TRANSFER, 1, &state, 1 << 10).unwrap();
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() + "\n"
+        hex::encode(&bytes) + "\n"
     });
     expect_test::expect_file!["../../../../../tests/data/wire/volume-transfer-1.hex"]
         .assert_eq(&lines.concat());
