@@ -55,7 +55,7 @@ fn the_options_of_docker_run_are_set_shown_and_removed() {
         node.ok(&args.split_whitespace().chain(tail.iter().copied()).collect::<Vec<_>>())
     };
     let env = node.dir.join("saved.env");
-    std::fs::write(&env, b"\xef\xbb\xbf# f\xfcr\rexport A=b\r").unwrap();
+    std::fs::write(&env, "\u{feff}# für\rexport A=b\r").unwrap();
     let script = "echo $V $A $(ls /sys/class/net | busybox grep -E '^(eth|lo)') \
         $(busybox grep Seccomp: /proc/self/status); exec sleep 1000";
     run(

@@ -170,7 +170,7 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         (Some(_), Some(_)) => return Err(plain("--token and --token-file are mutually exclusive")),
         (Some(token), None) => token,
         (None, Some(path)) => {
-            let text = crate::input::text_file::read(&path, TOKEN_FILE_BYTES_MAX, |_| false)
+            let text = crate::input::text_file::read(&path, TOKEN_FILE_BYTES_MAX)
                 .map_err(|err| plain(format!("cannot read the token: {err}")))?;
             text.trim().to_owned()
         }

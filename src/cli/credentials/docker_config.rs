@@ -239,7 +239,8 @@ mod tests {
             let found = find(file.as_bytes(), registry);
             assert!(found.starts_with(expected) && !found.contains("hunter2"), "{file}: {found}");
         }
-        let utf16: Vec<u8> = auths.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let marked = format!("\u{feff}{auths}");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(find(&utf16, "docker.io"), "ann:p:w:");
     }
 }

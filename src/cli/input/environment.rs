@@ -20,7 +20,7 @@ const ERROR_NAME_CHARS_MAX: usize = 60;
 pub(crate) fn merge(files: &[String], flags: &[String]) -> Result<Vec<String>, CliError> {
     let mut all = Vec::new();
     for path in files {
-        let text = text_input::read(path, ENV_FILE_BYTES_MAX, is_comment)?;
+        let text = text_input::read(path, ENV_FILE_BYTES_MAX)?;
         let variables = parse_env_file(&text, |name| std::env::var(name).ok());
         all.extend(variables.map_err(|problem| problem.in_file(path))?);
     }

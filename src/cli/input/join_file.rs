@@ -41,7 +41,7 @@ pub(crate) fn expand(command: &mut Command) -> Result<(), CliError> {
         return Ok(());
     };
     let Some(path) = join.manager.strip_prefix('@') else { return Ok(()) };
-    let text = text_input::read(path, FILE_BYTES_MAX, is_in_comment)?;
+    let text = text_input::read(path, FILE_BYTES_MAX)?;
     let from_file = parse_join(&text).map_err(|problem| problem.in_file(path))?;
     // `--token` or `--token-file` on the command line overrides both in the file.
     if join.token.is_none() && join.token_file.is_none() {
@@ -58,10 +58,6 @@ pub(crate) fn expand(command: &mut Command) -> Result<(), CliError> {
     join.retry |= from_file.retry;
     join.manager = from_file.manager;
     Ok(())
-}
-
-fn is_in_comment(line_start: &str) -> bool {
-    line_start.split(is_blank).any(|word| word.starts_with('#'))
 }
 
 /// The text after `skep join`, if the line is that command. A prompt, `sudo` and a path may

@@ -50,13 +50,6 @@ pub(super) fn parse(
                     continue;
                 }
             };
-        if let (Some(error), RawValue::Literal(text) | RawValue::Template(text)) =
-            (source.invalid, &raw_value)
-            && text.contains(char::REPLACEMENT_CHARACTER)
-        {
-            session.fail(&location, "", error.to_string());
-            return None;
-        }
         if format == Format::Compose && looks_like_comment_only(line) {
             let message = "the text from \"#\" on is the value, as in Compose, and not a comment; \
                            write \"\" before the comment for an empty value";

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use skep_base::text_file::{self, InvalidText};
+use skep_base::text_file;
 
 use super::limits;
 use super::paths::clean;
@@ -21,8 +21,6 @@ pub(super) struct Source {
     /// The name in diagnostics.
     pub(super) name: Rc<str>,
     pub(super) text: Rc<str>,
-    /// Set if `text` has U+FFFD in place of invalid bytes. Only comments of env files may have them.
-    pub(super) invalid: Option<InvalidText>,
 }
 
 impl Source {
@@ -32,28 +30,15 @@ impl Source {
 
     /// Decodes `bytes`. After reporting an error, returns the source with no text.
     pub(super) fn decode(path: PathBuf, name: &str, bytes: &[u8], session: &mut Session) -> Self {
-        let mut source = Self { path, name: name.into(), text: "".into(), invalid: None };
+        let mut source = Self { path, name: name.into(), text: "".into() };
         if bytes.len() > limits::FILE_BYTES_MAX {
             let limit = limits::FILE_BYTES_MAX >> 20;
             let message = format!("the file exceeds the limit of {limit} MiB; split it");
             session.stop(&source.line(0), "", message);
         } else if session.charge(Size::text(bytes.len()), &source.line(0)).is_some() {
-            let mut decoded = text_file::decode(bytes);
-            // A file with NUL bytes is UTF-16 or binary.
-            if decoded.is_err() && !bytes.contains(&0) {
-                source.invalid = decoded.err();
-                decoded = text_file::decode(String::from_utf8_lossy(bytes).as_bytes());
-            }
-            match decoded {
+            match text_file::decode(bytes) {
+                Ok(text) => source.text = text.into(),
                 Err(error) => session.fail(&source.line(error.line), "", error.to_string()),
-                Ok(text) => match text.split_once('\0') {
-                    None => source.text = text.into(),
-                    Some((before, _)) => session.fail(
-                        &source.line(before.matches('\n').count() + 1),
-                        "",
-                        "the file contains a NUL byte; save it as UTF-8 text",
-                    ),
-                },
             }
         }
         source

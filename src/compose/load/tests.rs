@@ -379,7 +379,7 @@ fn unusable_files_are_explained() {
         compose.yaml:1: services at the top level are the obsolete format of version 1; indent them under a "services:" key
         compose.yaml:2: invalid YAML in column 2: tabs disallowed within this context (block indentation); indent with spaces, not tabs
         compose.yaml:2: the file is not valid UTF-8; save it as UTF-8
-        compose.yaml:2: the file contains a NUL byte; save it as UTF-8 text
+        compose.yaml:2: the file contains a NUL byte; save it as UTF-8
         compose.yaml:2: invalid YAML in column 4: mapping values are not allowed in this context; replace the non-breaking spaces in this or the previous line by plain spaces
         compose.yaml:1: invalid YAML in column 1: unexpected character: ``'; remove the Markdown fence
         compose.yaml:1: invalid YAML in column 6: while parsing node, found unknown anchor; define the anchor first, or quote a value that starts with "*"
@@ -489,12 +489,10 @@ fn mutated_input_never_panics_and_what_loads_can_be_printed() {
 }
 
 #[test]
-fn only_comments_of_env_files_may_be_latin_1() {
+fn an_env_file_in_latin_1_is_refused() {
     let compose = service_with("env_file: .env");
     let files = |env: &'static [u8]| [("compose.yaml", compose.as_bytes()), (".env", env)];
-    let loaded = as_json(project(&defaults(), &files(b"# caf\xe9\r\nA=1 # \xe9\r\n")));
-    assert_eq!(loaded["services"]["a"]["environment"], json!({"A": "1"}));
-    for env in [&b"# \xe9\nA=caf\xe9"[..], b"\nA='\n# \xe9\n'"] {
+    for env in [&b"A=1\r\n# caf\xe9"[..], b"\nA=caf\xe9", b"A='\n# \xe9\n'"] {
         let expected = ".env:2: the file is not valid UTF-8; save it as UTF-8\n";
         assert_eq!(report(&defaults(), &files(env)), expected);
     }

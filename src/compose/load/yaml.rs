@@ -40,10 +40,6 @@ pub(super) enum MergeTag {
 
 /// Returns the documents of `source`, or `None` after reporting an error.
 pub(super) fn parse(source: &Source, session: &mut Session) -> Option<Vec<Yaml>> {
-    if let Some(error) = source.invalid {
-        session.fail(&source.line(error.line), "", error.to_string());
-        return None;
-    }
     session.charge(Size::text(source.text.len()), &source.line(0))?;
     // The parser's default indentation rules are as lenient as Compose's: they accept a closing
     // bracket in the column of its key, which YAML 1.2 forbids.

@@ -8,8 +8,10 @@
 //! The manifest has the length and CRC-32 of each archive. Its own checksum is the CRC-32 of its text
 //! with eight zeros in that place.
 //!
-//! A copy through another system may add a byte order mark or carriage returns, and may change the case
-//! of names. None of that makes the backup unusable.
+//! A copy through another system may convert it to UTF-16, add a byte order mark or carriage returns,
+//! and change the case of names. None of that makes the backup unusable.
+
+use skep_base::text_file;
 
 use super::decode::read;
 use super::engine;
@@ -145,11 +147,8 @@ impl Manifest {
         if bytes.len() as u64 > MANIFEST_BYTES_MAX || values > VALUES_MAX {
             return Err("it is too large for the manifest of a backup".to_owned());
         }
-        if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-            return Err("a program has converted it to UTF-16: convert it back to UTF-8".to_owned());
-        }
-        let text = str::from_utf8(bytes).unwrap_or_default();
-        let text = &text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
+        let text = &text_file::decode(bytes)
+            .map_err(|error| format!("it is damaged: line {} is no text", error.line))?;
         let (head, rest) =
             text.split_once(CHECKSUM_KEY).ok_or("it is not the manifest of a backup")?;
         let (checksum, tail) = rest.split_at_checked(NO_CHECKSUM.len()).unwrap_or_default();

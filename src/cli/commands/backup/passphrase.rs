@@ -18,7 +18,7 @@ const BYTES_MAX: u64 = 4 << 10;
 /// Reads the passphrase. With `confirm`, a typed one must be typed twice.
 pub(super) fn read(file: Option<&str>, confirm: bool) -> Result<String, CliError> {
     let (source, text) = match (file, std::env::var(VARIABLE)) {
-        (Some(path), _) => (path, text_file::read(path, BYTES_MAX, |_| false)?),
+        (Some(path), _) => (path, text_file::read(path, BYTES_MAX)?),
         (None, Ok(text)) => (VARIABLE, text),
         (None, Err(VarError::NotUnicode(_))) => {
             return Err(plain(format!("{VARIABLE} is not UTF-8 text")));

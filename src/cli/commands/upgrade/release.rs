@@ -39,7 +39,7 @@ impl Release {
             )));
         }
         let path = path.to_string_lossy();
-        Self::parse(folder, &text_file::read(&path, SUMS_BYTES_MAX, |_| false)?)
+        Self::parse(folder, &text_file::read(&path, SUMS_BYTES_MAX)?)
             .map_err(|cause| plain(format!("{path} {cause}")))
     }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use skep_base::text_file;
 use skep_model::engine::diagnosis::Membership;
 use skep_model::engine::project::ProjectNotice;
 use skep_model::revision::{LEVEL, Refusal, Revisions};
@@ -22,7 +23,7 @@ pub(super) fn record_invalid(
     files: &BTreeMap<PathBuf, Vec<u8>>,
 ) -> Result<(), CliError> {
     let own = files.iter().filter(|(path, _)| path.starts_with(directory));
-    let texts = Vec::from_iter(own.map(|(_, bytes)| String::from_utf8_lossy(bytes)));
+    let texts = Vec::from_iter(own.filter_map(|(_, bytes)| text_file::decode(bytes).ok()));
     let number = texts.iter().find_map(|text| scan_number(text));
     // A config may have a line `name:` too.
     let mut named = texts.iter().filter(|text| number.is_none() || scan_number(text).is_some());
@@ -126,7 +127,7 @@ fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) {
 
 fn lines(text: &str) -> impl Iterator<Item = &str> {
     let without_comment = |line| str::split(line, '#').next().unwrap_or_default();
-    text.trim_start_matches('\u{feff}').lines().map(without_comment)
+    text.lines().map(without_comment)
 }
 
 /// The project name on the first line with this prefix.
@@ -155,7 +156,7 @@ mod tests {
     fn an_invalid_file_still_shows_its_name_and_number() {
         for (text, name, number) in [
             ("name: shop\nx-skep: {revision: 8}\nservices: [", Some("shop"), Some(8)),
-            ("\u{feff}name: 'shop' # x\r\nx-skep:\r\n\r\n\trevision: \"8\"", Some("shop"), Some(8)),
+            ("name: 'shop' # x\r\nx-skep:\r\n\r\n\trevision: \"8\"", Some("shop"), Some(8)),
             ("x-skep:\n  # revision: 7\n  revision: 8 # new\n  name: shop", None, Some(8)),
             ("name: ${SITE}\nx-skep: {revision: 8.1}", None, None),
             ("name:\nx-skep:\nservices:\n  web:\n    labels: {revision: 8}", None, None),
