@@ -141,12 +141,12 @@ pub(crate) fn tokens(trust: Option<&TrustRecord>) -> Result<Tokens, RequestError
     });
     let root = if trust.next_key.is_some() { trust.roots.last() } else { trust.roots.first() };
     let root = root.cloned().unwrap_or_default();
-    let (subject, public_key) = subject_and_key(&root).unwrap_or_default();
+    let (root_subject, root_public_key) = subject_and_key(&root).unwrap_or_default();
     Ok(Tokens {
         worker,
         manager,
-        root_subject: subject.to_owned(),
-        root_public_key: public_key.to_owned(),
+        root_subject,
+        root_public_key,
         root,
         rotating: trust.is_rotating(),
         validity: trust.cert_lifetime,

@@ -82,7 +82,7 @@ impl Credentials {
         let verified = Trust::new(roots.clone())?.verify(&certificate)?;
         let point = key.key_pair()?;
         let point = rcgen::PublicKeyData::der_bytes(&point);
-        if super::der::point(&certificate).is_none_or(|it| &it[..] != point) {
+        if super::x509::point(&certificate).is_none_or(|it| &it[..] != point) {
             return Err(PkiError::Malformed { what: "certificate of this key" });
         }
         Ok(Self { key, certificate, roots, received, verified })

@@ -6,7 +6,7 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use skep_base::id::NodeId;
 
-use super::{PkiError, der};
+use super::{PkiError, x509};
 
 /// Maximum CSR size in bytes. A node's CSR is about 250.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -60,7 +60,7 @@ impl_debug!(NodeKey);
 /// A CSR with verified proof of possession. Only its public key is used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SigningRequest {
-    point: [u8; der::POINT_BYTES],
+    point: [u8; x509::POINT_BYTES],
 }
 
 impl SigningRequest {
@@ -69,12 +69,12 @@ impl SigningRequest {
     /// # Errors
     /// The CSR is malformed, is not for an ECDSA P-256 key, or was signed by another key.
     pub fn parse(bytes: &[u8]) -> Result<Self, PkiError> {
-        let raw = (bytes.len() <= REQUEST_BYTES_MAX).then(|| der::request(bytes)).flatten();
+        let raw = (bytes.len() <= REQUEST_BYTES_MAX).then(|| x509::request(bytes)).flatten();
         let raw = raw.ok_or(PkiError::Malformed { what: "certificate request" })?;
         UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, raw.point)
-            .verify(raw.signed, raw.signature)
+            .verify(&raw.signed, &raw.signature)
             .map_err(|_unspecified| PkiError::RequestSignature)?;
-        Ok(Self { point: *raw.point })
+        Ok(Self { point: raw.point })
     }
 
     /// The node ID, derived from the public key. A joining node therefore cannot claim another

@@ -16,17 +16,17 @@
 
 mod authority;
 mod credentials;
-mod der;
 mod key;
 mod trust;
+mod x509;
 
 pub use self::authority::Authority;
 pub use self::credentials::{Credentials, CredentialsError};
-pub use self::der::subject_and_key;
 pub use self::key::{NodeKey, SigningRequest};
 pub(crate) use self::trust::VerifiedCertificate;
 pub(crate) use self::trust::digest_of;
 pub use self::trust::{Root, Trust};
+pub use self::x509::subject_and_key;
 
 /// An error creating or verifying a key or certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -17,7 +17,7 @@ use skep_model::security::validity::Validity;
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
 use super::authority::role_unit;
-use super::{PkiError, der};
+use super::{PkiError, x509};
 
 /// Maximum certificate size in bytes. A node's certificate is about 500.
 const CERTIFICATE_BYTES_MAX: usize = 4 << 10;
@@ -49,7 +49,7 @@ impl Root {
         {
             return Err(MALFORMED);
         }
-        let info = der::certificate(&der).ok_or(MALFORMED)?;
+        let info = x509::certificate(&der).ok_or(MALFORMED)?;
         let cluster = info.subject.organization.parse().map_err(|_error| MALFORMED)?;
         Ok(Self { der, cluster, validity: info.validity })
     }
@@ -90,7 +90,7 @@ impl Root {
         }
         let der = CertificateDer::from(certificate);
         let leaf = EndEntityCert::try_from(&der).map_err(|_error| MALFORMED)?;
-        let info = der::certificate(certificate).ok_or(MALFORMED)?;
+        let info = x509::certificate(certificate).ok_or(MALFORMED)?;
         let root = CertificateDer::from(&self.der[..]);
         let anchor = anchor_from_trusted_cert(&root).map_err(|_error| MALFORMED)?;
         // webpki requires a time. Use `not_before`, at which every certificate is valid.
