@@ -96,7 +96,7 @@ def main(triple, zig, source):
     unicode = os.path.join(source, "../../../../../share/doc/rust/licenses/Unicode-3.0.txt")
     by_text.setdefault(read(unicode), []).append("the Unicode tables in the standard library")
     (notices,) = glob.glob(zig + "/lib/python*/site-packages/ziglang-*.dist-info/licenses/ziglang")
-    for name, path in ("musl", "lib/libc/musl/COPYRIGHT"), ("LLVM's runtime", "lib/libunwind/LICENSE.TXT"):
+    for name, path in ("musl", "lib/libc/musl/COPYRIGHT"), ("LLVM's runtime", "lib/libunwind/LICENSE.TXT"), ("zig", "LICENSE"):
         lines.append(name + ": see below")
         by_text.setdefault(read(os.path.join(notices, path)), []).append(name)
     print("skep is under the Apache License 2.0 (file LICENSE). The binary holds parts of:\n")
