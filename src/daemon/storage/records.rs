@@ -174,8 +174,7 @@ mod tests {
 
     fn bytes_of(file: &ExpectFile) -> Vec<u8> {
         let text: String = file.data().chars().filter(|c| !c.is_whitespace()).collect();
-        let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
-        pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
+        hex::decode(&text).unwrap()
     }
 
     #[test]

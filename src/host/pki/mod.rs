@@ -1,6 +1,6 @@
 //! The cluster's PKI: root CA, node keys and certificates, and their verification.
 //!
-//! `rcgen` creates certificates and `webpki` verifies their chains. [`der`] parses node, role,
+//! `rcgen` creates certificates and `webpki` verifies their chains. [`x509`] parses node, role,
 //! cluster and dates. Expiry is decided in `model::security::validity`, so this module never reads
 //! a clock. The root key can impersonate any node, so it is stored sealed in the Raft log, on
 //! managers only.

@@ -251,6 +251,13 @@ mod tests {
     }
 
     #[test]
+    fn a_manifest_survives_a_conversion_to_utf_16() {
+        let text = format!("\u{feff}{}", GOLDEN.replace('\n', "\r\n"));
+        let bytes = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        assert_eq!(Manifest::decode(&bytes).unwrap().encode(), GOLDEN);
+    }
+
+    #[test]
     fn every_changed_bit_and_every_truncation_is_refused() {
         let bytes = sample().encode().into_bytes();
         for at in 0..bytes.len() {

@@ -40,8 +40,7 @@ fn hex(bytes: &[u8]) -> String {
 fn check(file: &ExpectFile, written: &[u8]) -> Vec<u8> {
     file.assert_eq(&hex(written));
     let text: String = file.data().chars().filter(|c| !c.is_whitespace()).collect();
-    let pairs = text.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap());
-    pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
+    hex::decode(&text).unwrap()
 }
 
 #[test]

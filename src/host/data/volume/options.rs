@@ -81,11 +81,7 @@ mod tests {
         assert_eq!(stored_level::required(&root), 1);
         volumes.create(&"nas".into(), &none, &options).unwrap();
         assert_eq!(stored_level::required(&root), 2);
-        let hex: String = fs::read(volume_dir.join(FILE))
-            .unwrap()
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let hex = skep_base::hex::encode(fs::read(volume_dir.join(FILE)).unwrap());
         expect_test::expect_file!["../../../../tests/data/wire/volume-options-1.hex"]
             .assert_eq(&format!("{hex}\n"));
 

@@ -178,7 +178,7 @@ fn a_manifest_that_cannot_be_used_is_refused_with_its_cause() {
     for (bytes, cause) in [
         (many_entries.into_bytes(), "too large"),
         (vec![b' '; 5 << 20], "too large"),
-        (b"\xff\xfe{\0".to_vec(), "UTF-16"),
+        (b"{\n\xff".to_vec(), "line 2 is no text"),
     ] {
         fs::write(site.path(PI1, "~/backup/manifest.json"), bytes).unwrap();
         assert_has(&site.fails("compose restore ../backup"), &[cause, "nothing was changed"]);

@@ -200,6 +200,14 @@ impl Staged {
         load_silently(&self.load_options(options, name)).ok()?.0
     }
 
+    /// Why the unpacked files do not load. Empty if they do.
+    pub(super) fn load_errors(&self, options: &[String], name: &str) -> Vec<String> {
+        match load_silently(&self.load_options(options, Some(name))) {
+            Ok((_, diagnostics)) => diagnostics.errors.iter().map(ToString::to_string).collect(),
+            Err(error) => vec![error.to_string()],
+        }
+    }
+
     fn load_options(&self, options: &[String], name: Option<&str>) -> LoadOptions {
         let values = |flag: &'static str| {
             options

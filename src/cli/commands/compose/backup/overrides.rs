@@ -9,6 +9,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use skep_base::api_access::ApiAccess;
+use skep_base::escape;
 use skep_compose::node::Node;
 use skep_compose::project::Project;
 use skep_model::data_name::DataName;
@@ -43,11 +44,11 @@ impl Overrides {
     pub(super) fn find(
         targets: &Targets<'_>,
         imports: &[Import<'_>],
-        view: &NodeView<'_>,
+        staged: &Staged,
     ) -> Result<Self, CliError> {
-        let mut overrides = Self::default();
+        let (mut overrides, view) = (Self::default(), &targets.view(targets.local, staged));
         let Some(file) = targets.file else {
-            return check_needs_no_overrides(targets, imports).map(|()| overrides);
+            return check_needs_no_overrides(targets, imports, staged).map(|()| overrides);
         };
         let mounts = Mounts { targets, file, imports, view };
         let (mut replaced_volumes, mut used_volumes) = (BTreeSet::new(), BTreeSet::new());
@@ -94,7 +95,11 @@ impl Overrides {
 }
 
 /// An override file cannot be written for Compose files that do not load.
-fn check_needs_no_overrides(targets: &Targets<'_>, imports: &[Import<'_>]) -> Result<(), CliError> {
+fn check_needs_no_overrides(
+    targets: &Targets<'_>,
+    imports: &[Import<'_>],
+    staged: &Staged,
+) -> Result<(), CliError> {
     let conflict = match imports.iter().find_map(|import| import.redirect.as_ref()) {
         Some(redirect) => format!("{} belongs to {}", redirect.from, redirect.owner),
         None if targets.owners.has_original => {
@@ -102,9 +107,11 @@ fn check_needs_no_overrides(targets: &Targets<'_>, imports: &[Import<'_>]) -> Re
         }
         None => return Ok(()),
     };
+    let errors = staged.load_errors(&targets.manifest.options, targets.project);
+    let cause = errors.first().map(|error| escape::single_line(error)).unwrap_or_default();
     Err(plain(format!(
-        "{conflict}, and the backup's Compose files do not load, so nothing was changed: set the \
-         variables that they need, or restore on another cluster"
+        "{conflict}, and the backup's Compose files do not load, so nothing was changed. Set any \
+         variable that they need, or restore on another cluster and correct them there.\n{cause}"
     )))
 }
 

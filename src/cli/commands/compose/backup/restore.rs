@@ -242,7 +242,7 @@ fn plan<'a>(
     let Targets { project, manifest, file, .. } = *targets;
     staged.compare(manifest, file, &backup.path)?;
     let imports = targets.place(staged)?;
-    let overrides = Overrides::find(targets, &imports, &targets.view(targets.local, staged))?;
+    let overrides = Overrides::find(targets, &imports, staged)?;
     let compose_files = file.map(|file| overrides.stage(file, staged)).transpose()?;
     let compose_files = compose_files.unwrap_or_default();
     let unnamed = staged.load(&manifest.options, None);
