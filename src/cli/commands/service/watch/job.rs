@@ -2,7 +2,8 @@
 
 use skep_model::verdict::Verdict;
 
-use super::{STEPS, ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch, task_line};
+use super::lines::TaskLine;
+use super::{ServiceSnapshot, TASK_LINES_MAX, WaitOutcome, Watch};
 use crate::tasks::by_slot;
 use crate::text::short_id;
 
@@ -19,14 +20,14 @@ impl Watch {
             None => Some(slots.len() as u64).filter(|count| *count > 0),
         };
         let Some(desired) = desired else {
-            "job progress: waiting for tasks".clone_into(&mut self.overall_line);
+            "job progress: waiting for tasks".clone_into(&mut self.lines.overall);
             return None;
         };
-        self.overall_line = format!("job progress: {completed} out of {desired} complete");
+        self.lines.overall = format!("job progress: {completed} out of {desired} complete");
         let remaining = desired.saturating_sub(completed);
         let concurrency = job.and_then(|job| job.max_concurrent).unwrap_or(desired).min(remaining);
-        self.active_line = Some(format!("active tasks: {active} out of {concurrency} tasks"));
-        self.task_lines.clear();
+        self.lines.active = Some(format!("active tasks: {active} out of {concurrency} tasks"));
+        self.lines.tasks.clear();
         if desired <= TASK_LINES_MAX {
             for (index, task) in newest.enumerate() {
                 let name = if job.is_some() {
@@ -34,16 +35,14 @@ impl Watch {
                 } else {
                     short_id(&task.node_id)
                 };
-                let mut line = task_line(name, Some(task), snapshot);
-                if task.verdict == Verdict::Completed {
-                    (line.text, line.state) = (task.display_state().to_string(), Some(STEPS - 1));
-                }
-                self.task_lines.push(line);
+                self.lines.tasks.push(if task.verdict == Verdict::Completed {
+                    TaskLine::completed(name, task)
+                } else {
+                    TaskLine::new(name, Some(task), snapshot)
+                });
             }
         }
-        (completed >= desired).then(|| {
-            self.complete = true;
-            WaitOutcome::Converged
-        })
+        self.lines.is_job_complete = completed >= desired;
+        self.lines.is_job_complete.then_some(WaitOutcome::Converged)
     }
 }

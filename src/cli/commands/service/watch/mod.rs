@@ -1,40 +1,30 @@
-//! Decides when a service has converged and renders its progress lines. Performs no I/O; the caller
-//! supplies the time.
+//! Decides when a service has converged, and what its progress lines say. Performs no I/O: the caller
+//! supplies the time and the result of each poll.
 
 mod job;
+mod lines;
+mod slots;
 mod task_errors;
 
-use std::collections::BTreeMap;
-
-use skep_base::escape;
 use skep_model::engine::service::Service;
-use skep_model::engine::task::{PullStatus, Task};
+use skep_model::engine::task::Task;
 use skep_model::problem::Problem;
 use skep_model::service::UpdateState;
-use skep_model::task::TaskState;
-use skep_model::verdict::Verdict;
 
+use self::lines::{ProgressLines, TaskLine};
+use self::slots::{
+    current_tasks, exited_replicas, failed_slots, has_error, is_settled, is_unplaced,
+};
 use self::task_errors::TaskErrors;
-use crate::output::{cause, task_pull};
-use crate::tasks::{ObservedTask, by_slot, describe, describe_reported};
-use crate::text::{ellipsis, short_id};
+use crate::output::task_pull;
+use crate::tasks::{ObservedTask, describe, describe_reported};
+use crate::text::short_id;
 
 /// Per-task lines are shown only for services with at most this many tasks.
 const TASK_LINES_MAX: u64 = 20;
 
-/// Maximum length of the error on a task's line, in characters.
-const ERROR_CHARS_MAX: usize = 75;
-
 /// How long tasks must keep running if the spec sets no monitor period.
 const STABLE_MILLIS: u64 = 5_000;
-
-/// Terminal width needed for a progress bar.
-const BAR_COLUMNS: usize = 76;
-
-const BAR_WIDTH: usize = 50;
-
-/// The steps of a progress bar: the task states up to `running`, and Docker's `allocated`.
-const STEPS: usize = 9;
 
 /// The result of one poll of the cluster.
 #[derive(Clone, Debug, Default)]
@@ -54,18 +44,6 @@ pub(crate) enum WaitOutcome {
     Failed(Problem),
 }
 
-/// The progress line of one task.
-#[derive(Clone, Debug, Default)]
-struct TaskLine {
-    name: String,
-    /// The task's state or error.
-    text: String,
-    /// The index of the state among the [`STEPS`]; `None` if the text is an error or blank.
-    state: Option<usize>,
-    /// Replaces the text on a terminal.
-    pull: Option<PullStatus>,
-}
-
 /// Tracks a service's progress across polls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Watch {
@@ -75,17 +53,7 @@ pub(crate) struct Watch {
     exited_since: Option<u64>,
     /// Whether an update was seen in progress. Until then, `on_completed` refers to an earlier update.
     saw_update: bool,
-    rollback: Option<String>,
-    overall_line: String,
-    /// For jobs: the line with the number of active tasks.
-    active_line: Option<String>,
-    /// Whether the job has completed.
-    complete: bool,
-    verify_line: Option<String>,
-    task_lines: Vec<TaskLine>,
-    /// The sum of the image pulls that tasks wait for.
-    pull: Option<PullStatus>,
-    is_rolling_back: bool,
+    lines: ProgressLines,
     /// The user has asked for a rollback, so its completion is a success.
     expects_rollback: bool,
     name: String,
@@ -122,7 +90,7 @@ impl Watch {
         let was_undone = !self.expects_rollback
             && matches!(state, Some(UpdateState::RollbackStarted | UpdateState::RollbackCompleted));
         if was_undone && outcome == WaitOutcome::Converged {
-            self.verify_line = Some(format!("Service {} rolled back", self.name));
+            self.lines.verify = Some(format!("Service {} rolled back", self.name));
             let problem = Problem::new(format!("the update of {} was rolled back", self.name));
             let command = format!("skep service ps --no-trunc {}", self.name);
             return Some(WaitOutcome::Failed(problem.mention("", command).advise(" shows why")));
@@ -132,9 +100,9 @@ impl Watch {
 
     fn observe(&mut self, now: u64, snapshot: &ServiceSnapshot) -> Option<WaitOutcome> {
         self.errors = self.task_errors.take_due(now, snapshot);
-        self.pull = task_pull::combined(snapshot.tasks.iter().map(|task| &**task));
+        self.lines.pull = task_pull::combined(snapshot.tasks.iter().map(|task| &**task));
         if snapshot.service.spec.stopped {
-            self.overall_line = format!("Service {} is stopped", self.name);
+            self.lines.overall = format!("Service {} is stopped", self.name);
             return Some(WaitOutcome::Converged);
         }
         let mode = &snapshot.service.spec.mode;
@@ -146,7 +114,7 @@ impl Watch {
                 UpdateState::Updating => self.saw_update = true,
                 UpdateState::RollbackStarted => {
                     self.saw_update = true;
-                    self.is_rolling_back = true;
+                    self.lines.is_rolling_back = true;
                     self.report_rollback(&status.message, snapshot);
                 }
                 UpdateState::Paused => {
@@ -205,12 +173,12 @@ impl Watch {
                 let since = *self.running_since.insert(since.unwrap_or(now));
                 let remaining = (stable - now.saturating_sub(since).min(stable)) / 1_000 + 1;
                 let remaining = remaining.min(stable.div_ceil(1_000));
-                self.verify_line =
+                self.lines.verify =
                     Some(format!("Waiting {remaining} seconds to verify that tasks are stable..."));
             }
             (false, Some(_)) => {
                 self.running_since = None;
-                self.verify_line = Some("Detected task failure".to_owned());
+                self.lines.verify = Some("Detected task failure".to_owned());
             }
             (false, None) => {}
         }
@@ -218,8 +186,8 @@ impl Watch {
     }
 
     fn report_rollback(&mut self, message: &str, snapshot: &ServiceSnapshot) {
-        if self.rollback.is_none() && !message.is_empty() {
-            self.rollback = Some(format!("rollback: {message}"));
+        if self.lines.rollback.is_none() && !message.is_empty() {
+            self.lines.rollback = Some(message.to_owned());
             self.outcome_messages.extend(
                 snapshot.failed.iter().map(|task| describe_reported(task, &snapshot.service)),
             );
@@ -259,7 +227,7 @@ impl Watch {
             return self.on_converged();
         }
         let (name, count) = (&self.name, waiting.len());
-        self.verify_line =
+        self.lines.verify =
             Some(format!("Service {name} updated: {running} running, {count} waiting"));
         let listed = waiting.iter().zip(0..TASK_LINES_MAX);
         self.outcome_messages.extend(listed.map(|(task, _)| describe(task, &snapshot.service)));
@@ -270,22 +238,21 @@ impl Watch {
     /// not show them, which is the case with `quiet` and for a large service.
     pub(crate) fn take_messages(&mut self, quiet: bool) -> Vec<String> {
         let mut messages = std::mem::take(&mut self.errors);
-        let shows_errors =
-            self.task_lines.iter().any(|line| line.state.is_none() && line.text != " ");
+        let shows_errors = self.lines.shows_task_errors();
         messages.retain(|error| (quiet || !shows_errors) && !self.outcome_messages.contains(error));
         messages.append(&mut self.outcome_messages);
         messages.iter().map(Problem::to_string).collect()
     }
 
     fn on_converged(&mut self) -> WaitOutcome {
-        self.verify_line = Some(format!("Service {} converged", self.name));
+        self.lines.verify = Some(format!("Service {} converged", self.name));
         WaitOutcome::Converged
     }
 
     /// Counts running and desired tasks. The desired count is unknown until a global service has
     /// tasks.
     fn count_tasks(&mut self, snapshot: &ServiceSnapshot) -> (u64, Option<u64>) {
-        let rollback_prefix = if self.is_rolling_back { "rolling back update: " } else { "" };
+        let rollback_prefix = if self.lines.is_rolling_back { "rolling back update: " } else { "" };
         let slots = current_tasks(snapshot);
         let running = slots.values().filter(|task| task.verdict.is_up()).count() as u64;
         let desired =
@@ -294,140 +261,33 @@ impl Watch {
                 (None, Some(_)) if slots.is_empty() => None,
                 _ => Some(slots.len() as u64),
             };
-        self.overall_line = match desired {
+        self.lines.overall = match desired {
             Some(desired) => {
                 format!("overall progress: {rollback_prefix}{running} out of {desired} tasks")
             }
             None => "overall progress: waiting for new tasks".to_owned(),
         };
-        self.task_lines.clear();
+        self.lines.tasks.clear();
         let show_tasks = desired.is_some_and(|desired| desired <= TASK_LINES_MAX);
         if snapshot.service.spec.mode.replicated.is_some() && show_tasks {
             let mut tasks = slots.into_values();
             for index in 1..=desired.unwrap_or(0) {
                 let line = format!("{index}/{}", desired.unwrap_or(0));
-                self.task_lines.push(task_line(line, tasks.next(), snapshot));
+                self.lines.tasks.push(TaskLine::new(line, tasks.next(), snapshot));
             }
         } else if show_tasks {
             for ((_, node), task) in &slots {
-                self.task_lines.push(task_line(short_id(node), Some(task), snapshot));
+                self.lines.tasks.push(TaskLine::new(short_id(node), Some(task), snapshot));
             }
         }
         (running, desired)
     }
 
-    /// Renders the progress lines. Bars appear only on a terminal that is wide enough.
+    /// Renders the progress lines.
     #[must_use]
     pub(crate) fn lines(&self, terminal: bool, columns: usize) -> Vec<String> {
-        let mut lines = Vec::new();
-        lines.extend(self.rollback.clone());
-        lines.push(self.overall_line.clone());
-        lines.extend(self.active_line.clone());
-        if let Some(pull) = self.pull.as_ref().filter(|_| !terminal || self.task_lines.is_empty()) {
-            lines.push(format!("image: {}", task_pull::format(pull, terminal)));
-        }
-        for TaskLine { name, text, state, pull } in &self.task_lines {
-            if let Some(pull) = pull.as_ref().filter(|_| terminal) {
-                lines.push(format!("{name}: {}", task_pull::format(pull, true)));
-                continue;
-            }
-            match state {
-                None if terminal || !text.is_empty() => lines.push(format!("{name}: {text}")),
-                Some(state) if terminal && columns >= BAR_COLUMNS => {
-                    let done = if self.is_rolling_back { STEPS - 1 - state } else { state + 1 };
-                    let filled = done * 100 / STEPS / 2;
-                    let (filled, empty) = ("=".repeat(filled), " ".repeat(BAR_WIDTH - filled));
-                    lines.push(format!("{name}: {text:9} [{filled}>{empty}]"));
-                }
-                Some(_) if terminal => lines.push(format!("{name}: {text}")),
-                _ => {}
-            }
-        }
-        lines.extend(self.verify_line.as_ref().map(|verify_line| format!("verify: {verify_line}")));
-        lines.extend(self.complete.then(|| "job complete".to_owned()));
-        lines.iter_mut().for_each(|line| *line = escape::single_line(line).into_owned());
-        if terminal {
-            // A wrapped line could not be redrawn in place.
-            lines.iter_mut().for_each(|line| *line = ellipsis(line, columns.max(2) - 1));
-        }
-        lines
+        self.lines.render(terminal, columns)
     }
-}
-
-/// The current task of each slot, or of each node for a global service: of the tasks that should
-/// run, the most advanced, then the newest. Ignores tasks on nodes that are down.
-fn current_tasks(snapshot: &ServiceSnapshot) -> BTreeMap<(u64, &str), &ObservedTask> {
-    let wanted = snapshot.tasks.iter().filter(|it| it.should_run() && !it.is_node_down);
-    let slots = by_slot(&snapshot.service, wanted).into_iter();
-    slots
-        .filter_map(|(slot, all)| Some((slot, all.into_iter().max_by_key(|it| state_rank(it))?)))
-        .collect()
-}
-
-/// The failed task of each slot that does not run, and whose last task to end has failed.
-fn failed_slots(snapshot: &ServiceSnapshot) -> impl Iterator<Item = &ObservedTask> {
-    let slots = by_slot(&snapshot.service, &snapshot.tasks).into_values();
-    slots
-        .filter(|tasks| !tasks.iter().any(|task| task.verdict.is_up()))
-        .filter_map(|tasks| tasks.into_iter().rfind(|task| task.has_ended()))
-        .filter(|task| task.verdict == Verdict::Failed)
-}
-
-/// The number of replicas that have only tasks which are shut down.
-fn exited_replicas(snapshot: &ServiceSnapshot) -> u64 {
-    let mut slots = BTreeMap::new();
-    for task in snapshot.tasks.iter().filter(|task| task.slot != 0) {
-        *slots.entry(task.slot).or_insert(true) &= task.desired_state == TaskState::Shutdown;
-    }
-    slots.into_values().map(u64::from).sum()
-}
-
-fn is_unplaced(task: &ObservedTask) -> bool {
-    task.is_stalled() && !task.status.err.is_empty()
-}
-
-/// Whether some tasks cannot be placed and all others run. An update of such a service can
-/// complete before the first poll.
-fn is_settled(snapshot: &ServiceSnapshot) -> bool {
-    let slots = current_tasks(snapshot);
-    slots.values().any(|task| is_unplaced(task))
-        && slots.values().all(|task| is_unplaced(task) || task.verdict.is_up())
-}
-
-fn state_rank(task: &ObservedTask) -> Option<usize> {
-    let state = task.display_state();
-    (!task.has_ended()).then(|| state as usize + usize::from(state > TaskState::New))
-}
-
-/// The managers replace a lost task or wait for it, and `service ps` shows which.
-fn has_error(task: &ObservedTask) -> bool {
-    !task.status.err.is_empty() && task.verdict != Verdict::Lost
-}
-
-/// Renders a task's line. A task that is not running yet shows its predecessor's error.
-fn task_line(name: String, task: Option<&ObservedTask>, snapshot: &ServiceSnapshot) -> TaskLine {
-    let Some(task) = task else {
-        return TaskLine { name, text: " ".to_owned(), ..TaskLine::default() };
-    };
-    let pull = task.status.pull.clone();
-    let error =
-        if task.verdict.is_up() { task.status.err.as_str() } else { latest_error(task, snapshot) };
-    if !error.is_empty() {
-        let mut text = cause::lead_with_cause(error).replace('\n', " ");
-        if text.chars().count() > ERROR_CHARS_MAX {
-            text = text.chars().take(ERROR_CHARS_MAX - 3).collect::<String>() + "...";
-        }
-        return TaskLine { name, text, state: None, pull };
-    }
-    TaskLine { name, text: task.display_state().to_string(), state: state_rank(task), pull }
-}
-
-fn latest_error<'a>(task: &'a ObservedTask, snapshot: &'a ServiceSnapshot) -> &'a str {
-    let is_in_slot = |other: &&ObservedTask| {
-        other.slot == task.slot && (task.slot != 0 || other.node_id == task.node_id)
-    };
-    let mut slot = snapshot.tasks.iter().filter(is_in_slot).chain([task]);
-    slot.rfind(|it| has_error(it)).map_or("", |it| &it.status.err)
 }
 
 #[cfg(test)]

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
-use super::{ServiceSnapshot, has_error};
+use super::ServiceSnapshot;
+use super::slots::has_error;
 use crate::tasks::describe;
 
 /// Distinct errors that one wait tracks. Further ones are not reported.

@@ -4,6 +4,7 @@ use skep_model::engine::Empty;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{ReplicatedJob, ReplicatedService, ServiceMode, UpdateStatus};
 use skep_model::node::NodeState;
+use skep_model::task::TaskState;
 
 use super::*;
 use crate::tasks::observe;
@@ -157,7 +158,7 @@ fn zero_replicas_and_many_replicas() {
         piped_output(&watch).starts_with("overall progress: 0 out of 0 tasks|verify: Waiting 5")
     );
     watch.poll(0, &replicated(21, &[]));
-    assert_eq!(watch.task_lines.len(), 0);
+    assert_eq!(watch.lines.tasks.len(), 0);
 }
 
 #[test]
