@@ -13,33 +13,27 @@
 mod bases;
 mod builder;
 mod cache_keys;
+mod image;
 mod layout;
 
 use std::collections::BTreeMap;
 
 use skep_compose::stack::{Build, ResolveImage, Service, Stack};
-use skep_model::engine::image::ImageInspect;
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;
-use skep_model::label;
-use skep_model::service::Labels;
 
-use self::bases::Base;
 use self::builder::Builder;
-use self::layout::Layout;
+use self::image::ImageBuild;
 use super::options::{BuildPolicy, DeployOptions};
 use super::spec::{container, image_of};
-use crate::client::{Client, Payload, encode};
+use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::credentials::registry_auth;
 use crate::error::{CliError, plain};
 use crate::json_progress::{Action, Resource};
 use crate::message::own_name;
-use crate::output::age::{now_micros, parse_micros};
-use crate::output::progress_bar::ProgressBar;
-use crate::output::pull_progress;
 
 /// Builds what `options` asks for, and marks the services whose images come from a build.
 pub(crate) fn run(
@@ -47,12 +41,16 @@ pub(crate) fn run(
     stack: &mut Stack,
     options: &DeployOptions,
 ) -> Result<(), CliError> {
-    let (mut builder, mut built) = (None, BTreeMap::new());
+    // A deploy that builds nothing needs no builder.
+    let mut found_builder = None;
+    let mut built = BTreeMap::new();
     for service in dependencies_first(stack).into_iter().filter(|it| !it.is_skipped) {
         let (image, Some(build)) = (tag(service), &service.build) else { continue };
         if built.get(&image).is_some_and(|first| first != build) {
             let name = own_name(&service.spec.name);
-            ctx.print_error(&format!("WARNING: {name} uses another service's build of {image}: give it its own image name"))?;
+            ctx.print_error(&format!(
+                "WARNING: {name} uses another service's build of {image}: give it its own image name"
+            ))?;
         }
         if built.contains_key(&image) || !is_due(&ctx.client, service, build, options)? {
             continue;
@@ -65,11 +63,15 @@ pub(crate) fn run(
         let resource = Resource::new("image", &image);
         ctx.emit([resource.begin(Action::Build)])?;
         if !options.dry_run {
-            let builder = *builder.insert(builder.map_or_else(Builder::find, Ok)?);
-            let bases = bases::of(stack, service);
-            build_and_load(ctx, builder, service, build, &platforms, &bases).map_err(|error| {
-                plain(error.problem().prefixed(format!("cannot build {image}: ")))
-            })?;
+            let builder = match found_builder {
+                Some(builder) => builder,
+                None => Builder::find()?,
+            };
+            found_builder = Some(builder);
+            let bases = &bases::of(stack, service);
+            ImageBuild { builder, service, build, bases }.run(ctx, &platforms).map_err(
+                |error| plain(error.problem().prefixed(format!("cannot build {image}: "))),
+            )?;
         }
         ctx.emit([resource.end(Action::Build)])?;
         built.insert(image, build.clone());
@@ -112,10 +114,10 @@ fn is_due(
 ) -> Result<bool, CliError> {
     let (image, may_build) = (tag(service), options.build != BuildPolicy::Never);
     if options.build == BuildPolicy::Always || (build.is_forced && may_build) {
-        return match image.contains('@') {
-            true => Err(plain(format!("cannot build {image}: remove the digest from its name"))),
-            false => Ok(true),
-        };
+        if image.contains('@') {
+            return Err(plain(format!("cannot build {image}: remove the digest from its name")));
+        }
+        return Ok(true);
     }
     if image_of(&check(client, service)?.spec).contains('@') {
         return Ok(false);
@@ -153,8 +155,10 @@ fn platforms(
     let nodes: Vec<Node> = client.get("/nodes")?;
     for service in stack.services.iter().filter(|it| tag(it) == image) {
         let admitted = check(client, service)?.nodes;
-        let nodes =
-            nodes.iter().filter(|it| build.platforms.is_empty() && admitted.contains(&it.id));
+        if !build.platforms.is_empty() {
+            continue;
+        }
+        let nodes = nodes.iter().filter(|it| admitted.contains(&it.id));
         platforms
             .extend(nodes.filter_map(|it| Platform::parse(&it.description.platform.architecture)));
     }
@@ -166,86 +170,4 @@ fn platforms(
         )));
     }
     Ok(platforms)
-}
-
-fn build_and_load(
-    ctx: &mut Context,
-    builder: Builder,
-    service: &Service,
-    build: &Build,
-    platforms: &[Platform],
-    bases: &[Base<'_>],
-) -> Result<(), CliError> {
-    let (image, mut layout) = (tag(service), Layout::create()?);
-    let inspect = |name: &str| match ctx.client.get(&format!("/images/{}/json", encode(name))) {
-        Err(error) if error.is_not_found() => Ok(ImageInspect::default()),
-        found => found,
-    };
-    // Another manager may have a newer image under the tag.
-    let labels = inspect(image_of(&check(&ctx.client, service)?.spec))?.config.labels;
-    let loaded = label::BUILD_IDS.get(&labels).unwrap_or_default();
-    let directory = layout.directory();
-    let correct_architecture = |id: String, build: &Build, image: &str, platform: &Platform| {
-        if !builder.has_other_architecture(&id, platform) {
-            return Ok(id);
-        }
-        let mut uncached = build.clone();
-        uncached.flags.push("--no-cache".to_owned());
-        builder.build(&uncached, image, platform, directory)
-    };
-    let build_one = |platform: &Platform| -> Result<String, CliError> {
-        for base in bases {
-            let platform = base.platform.as_ref().unwrap_or(platform);
-            let is_allowed =
-                base.build.platforms.is_empty() || base.build.platforms.contains(platform);
-            if !is_allowed
-                || !(base.is_context || builder.may_have_other_platform(&base.image, platform))
-            {
-                continue;
-            }
-            let id = builder.build(base.build, &base.image, platform, directory)?;
-            correct_architecture(id, base.build, &base.image, platform)?;
-        }
-        builder.build(build, &image, platform, directory)
-    };
-    let export = |id: String, platform: &Platform| -> Result<_, CliError> {
-        let id = correct_architecture(id, build, &image, platform)?;
-        builder.export(&id, &mut |archive| layout.read(archive))
-    };
-    let (mut ids, mut changed) = (Vec::new(), Vec::new());
-    for (index, platform) in platforms.iter().enumerate() {
-        let id = build_one(platform)?;
-        let is_changed = loaded.get(index) != Some(&id);
-        changed.push(is_changed.then(|| export(id.clone(), platform)).transpose()?);
-        ids.push(id);
-    }
-    if ids == loaded {
-        return ctx.print_line(&format!("Image {image} is up to date"));
-    }
-    let mut exports = Vec::new();
-    for ((exported, id), platform) in changed.into_iter().zip(&mut ids).zip(platforms) {
-        exports.push(if let Some(exported) = exported {
-            exported
-        } else {
-            // The builder restores an unchanged platform from its cache.
-            *id = build_one(platform)?;
-            export(id.clone(), platform)?
-        });
-    }
-    // A deploy never goes back to an older image, but a build from the cache has its old date.
-    let previous = parse_micros(&inspect(&image)?.created).unwrap_or(0);
-    let created = now_micros().max(previous + 1_000_000);
-    for (mut exported, platform) in exports.into_iter().zip(platforms) {
-        let mut labels = Labels::new();
-        label::BUILD_IDS.set(&mut labels, ids.to_vec());
-        exported.set_metadata(created, labels);
-        layout.add(exported, &image, platform)?;
-    }
-    let mut reader = ProgressBar::new("Sending", None).reader(layout.archive()?);
-    let archive = Payload::Tar { reader: &mut reader, source_name: "the built image" };
-    pull_progress::render(
-        ctx.client.stream("POST", "/images/load?quiet=1", archive)?.body,
-        ctx,
-        false,
-    )
 }
