@@ -24,9 +24,10 @@ use skep_model::problem::Problem;
 
 use self::rollout::{Observer, Rollout};
 use super::options::{DeployOptions, Goal};
+use super::plan::Plan;
+use super::plan::notes::kill_switch_note;
 use super::plan::payloads::PayloadPlan;
 use super::plan::services::ServicePlan;
-use super::plan::{Plan, kill_switch_note};
 use super::revision;
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;

@@ -1,11 +1,23 @@
 //! Compares a stack with the cluster and lists the changes. Planning writes nothing.
+//!
+//! The plan of the services is made in four phases, each of which needs the result of the one before:
+//!
+//! 1. *Specs.* Each service gets its desired spec, with the IDs of its secrets and its image's digest.
+//! 2. *Placement.* The manager ties the services to the nodes of their data, which changes specs.
+//! 3. *Selection.* The final specs show which services are written, restarted or created again.
+//! 4. *Order.* A write waits for the services that give up its ports and addresses, and for its
+//!    dependencies. That depends on which services the deploy removes.
+//!
+//! The phases collect their findings, so that the user sees all errors at once.
 
 pub(crate) mod addresses;
 pub(crate) mod data;
+mod dry_run;
 pub(crate) mod events;
 pub(crate) mod images;
 pub(crate) mod names;
 mod networks;
+pub(crate) mod notes;
 pub(crate) mod order;
 mod owners;
 pub(crate) mod payloads;
@@ -18,19 +30,16 @@ pub(crate) mod variants;
 
 use std::collections::BTreeSet;
 
-use skep_base::escape;
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Stack};
 use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan};
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
-use skep_model::service::sharing::SERVICE_PREFIX;
 use skep_model::verdict::Verdict;
 
 use self::addresses::{AddressPlan, AddressPlanner};
@@ -41,10 +50,9 @@ use super::cluster::Cluster;
 use super::load;
 use super::options::DeployOptions;
 use super::removal::Removal;
-use super::spec::{image_of, network_mode, stack_of};
+use super::spec::stack_of;
 use super::wait::snapshot::Snapshot;
 use crate::context::Context;
-use crate::credentials::registry_auth;
 use crate::error::CliError;
 
 /// The changes of one deploy, in the order in which they are applied.
@@ -101,37 +109,29 @@ impl Plan {
             releasing: releasing(stack, &cluster, &prune),
             outdated_networks: &networks.outdated,
         };
-        let mut services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
-        prepare_services(ctx, &mut services, &cluster, &prune, &mut diagnostics)?;
+        let services = planner.plan_all(ctx, &stack.services, &mut diagnostics)?;
+        let mut draft = Draft { stack, cluster: &cluster, options, services, diagnostics };
+        draft.complete_specs(ctx, &prune)?;
+
         // A registry may have taken minutes.
         let recent = (!planner.images.has_asked_registry()).then_some(first_snapshot);
         let snapshot = current_snapshot(ctx, stack, recent)?;
-        let removals = (&orphans[..], options.prune);
-        let (data, mut notes) =
-            place(ctx, stack, &cluster, removals, &mut services, &mut diagnostics)?;
-        let exited = restarts::add(&mut services, &snapshot, stack.defaults, options);
-        remove_skipped(&mut services, stack, &mut diagnostics);
-        prune.extend(services.iter_mut().filter_map(|it| replace(it, &cluster, &mut diagnostics)));
+        let (data, mut notes) = draft.place(ctx, &orphans)?;
+        let exited = draft.select(&snapshot, &mut prune);
         let mut retained: Vec<&Service> = cluster.services.iter().collect();
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
-        let holders =
-            order::port_holders(&ctx.client, cluster.feature_level, &services, &retained)?;
-        order::check_ports(&mut services, &holders, &mut diagnostics);
-        resources::check_standbys(&ctx.client, &mut services, &cluster, &mut diagnostics);
-        let (recreated, may_recreate) = (&networks.recreated, options.change_addresses);
-        let no_start = options.no_start;
-        let planner =
-            AddressPlanner { stack, cluster: &cluster, recreated, may_recreate, no_start };
-        let addresses = planner.plan(&mut services, &retained, &mut diagnostics);
-        let services = order::sort(services, &mut diagnostics);
-        notes.extend(services.iter().flat_map(service_notes));
-        let kept = orphans.iter().filter(|_| !options.prune && !options.ignore_orphans);
-        notes.extend(kept.map(|orphan| keeping_note(orphan, stack.defaults)));
+        let addresses = draft.order(ctx, &retained, &networks)?;
+
+        let Draft { services, mut diagnostics, .. } = draft;
+        notes.extend(services.iter().flat_map(notes::service_notes));
+        if !options.prune && !options.ignore_orphans {
+            notes.extend(orphans.iter().map(|orphan| notes::keeping_note(orphan, stack.defaults)));
+        }
         if is_compose {
             use_compose_flags(&mut diagnostics);
         }
         load::report(diagnostics)?;
-        warn(ctx, stack, &services, exited, options)?;
+        notes::warn(ctx, stack, &services, exited, options)?;
         let plan = Self {
             stack: stack.name.clone(),
             defaults: stack.defaults,
@@ -168,44 +168,83 @@ impl Plan {
         }
         self
     }
+}
 
-    /// The output of `--dry-run`.
-    pub(crate) fn describe(&self) -> Vec<String> {
-        let remove = |it: &Removal| format!("Would remove {} {}", it.kind, it.name);
-        let share =
-            |it: &ServicePlan| format!("Would update service {} to share its network", it.name());
-        let mut lines: Vec<String> = self.owners.iter().map(share).collect();
-        lines.extend(self.prune.iter().map(remove));
-        for service in &self.addresses.services {
-            lines.push(format!(
-                "Would stop service {} to change its address",
-                service.current.spec.name
-            ));
-        }
-        lines.extend(self.addresses.networks.iter().map(remove));
-        lines.extend(self.networks.iter().map(|it| format!("Would create network {}", it.name)));
-        for PayloadPlan { kind, create, relabel, .. } in [&self.secrets, &self.configs] {
-            lines.extend(create.iter().map(|it| format!("Would create {kind} {}", it.name)));
-            lines.extend(
-                relabel.iter().map(|it| format!("Would update {kind} {}: Labels", it.spec.name)),
-            );
-        }
-        let copies =
-            self.data.copies.iter().map(|it| (escape::single_line(it.path.as_str()), &it.service));
-        lines.extend(copies.map(|(path, name)| format!("Would copy {path} to the node of {name}")));
-        for service in &self.services {
-            let (name, fields) = (service.name(), service.changed_fields());
-            lines.push(match service.current {
-                None => format!("Would create service {name}"),
-                Some(_) if service.retry => format!("Would retry service {name}"),
-                Some(_) if fields.is_empty() => format!("Service {name} is up to date"),
-                Some(_) => format!("Would update service {name}: {}", fields.join(", ")),
-            });
-        }
-        let standbys = self.services.iter().flat_map(|it| &it.desired.standbys);
-        lines.extend(standbys.map(|it| format!("Would keep a standby of {}", it.request.name)));
-        lines.extend(self.obsolete.iter().map(remove));
-        lines
+/// The plan of the services while its phases run.
+struct Draft<'a> {
+    stack: &'a Stack,
+    cluster: &'a Cluster,
+    options: &'a DeployOptions,
+    services: Vec<ServicePlan>,
+    diagnostics: Diagnostics,
+}
+
+impl Draft<'_> {
+    /// Ends the first phase. A conflict of names fails at once, because the findings of later checks
+    /// would follow from it.
+    fn complete_specs(&mut self, ctx: &Context, prune: &[Removal]) -> Result<(), CliError> {
+        let Self { cluster, services, diagnostics, .. } = self;
+        services.iter_mut().for_each(keep_job_unnamed);
+        resources::check_volume_options(&ctx.client, services, cluster, diagnostics);
+        let mut conflicts = Diagnostics::default();
+        names::check(services, &cluster.services, prune, &mut conflicts);
+        load::report(conflicts)
+    }
+
+    /// Places the services with the API socket and with their data. Also returns the notes about that.
+    fn place(
+        &mut self,
+        ctx: &Context,
+        orphans: &[Service],
+    ) -> Result<(DeployPlan, Vec<Problem>), CliError> {
+        let Self { stack, cluster, options, services, diagnostics } = self;
+        let context = DeployContext {
+            orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
+            prune: options.prune,
+            external_volumes: stack.external_volumes.iter().map(|(name, _)| name.clone()).collect(),
+            ..DeployContext::default()
+        };
+        let plan_data = |all: &[ServicePlan]| data::fetch(&ctx.client, all, &context);
+        // The socket adds constraints, which the placement of the data has to respect.
+        let socket_notes = socket::place(services, cluster, &plan_data, diagnostics)?;
+        let data = plan_data(services)?;
+        let mut notes = data::apply(&data, services, diagnostics);
+        notes.extend(socket_notes);
+        Ok((data, notes))
+    }
+
+    /// Decides which services restart, and adds those that are created again to `prune`. Returns a
+    /// warning for each service that stays down.
+    fn select(&mut self, snapshot: &Snapshot, prune: &mut Vec<Removal>) -> Vec<String> {
+        let Self { stack, cluster, options, services, diagnostics } = self;
+        let exited = restarts::add(services, snapshot, stack.defaults, options);
+        // The services that the command does not select were needed only up to here.
+        remove_skipped(services, stack, diagnostics);
+        prune.extend(services.iter_mut().filter_map(|it| replace(it, cluster, diagnostics)));
+        exited
+    }
+
+    /// Sorts the services. `retained` has the cluster's services that the deploy does not remove.
+    fn order(
+        &mut self,
+        ctx: &Context,
+        retained: &[&Service],
+        networks: &networks::NetworkPlan,
+    ) -> Result<AddressPlan, CliError> {
+        let Self { stack, cluster, options, services, diagnostics } = self;
+        let holders = order::port_holders(&ctx.client, cluster.feature_level, services, retained)?;
+        order::check_ports(services, &holders, diagnostics);
+        resources::check_standbys(&ctx.client, services, cluster, diagnostics);
+        let planner = AddressPlanner {
+            stack,
+            cluster,
+            recreated: &networks.recreated,
+            may_recreate: options.change_addresses,
+            no_start: options.no_start,
+        };
+        let addresses = planner.plan(services, retained, diagnostics);
+        *services = order::sort(std::mem::take(services), diagnostics);
+        Ok(addresses)
     }
 }
 
@@ -244,60 +283,6 @@ fn releasing<'a>(stack: &Stack, cluster: &'a Cluster, prune: &[Removal]) -> Vec<
     cluster.services.iter().filter(can_release).collect()
 }
 
-/// Places the services with their data and the API socket. Also returns the notes about that.
-fn place(
-    ctx: &Context,
-    stack: &Stack,
-    cluster: &Cluster,
-    (orphans, prune): (&[Service], bool),
-    services: &mut [ServicePlan],
-    diagnostics: &mut Diagnostics,
-) -> Result<(DeployPlan, Vec<Problem>), CliError> {
-    let context = DeployContext {
-        orphans: orphans.iter().map(|it| it.spec.name.clone()).collect(),
-        prune,
-        external_volumes: stack.external_volumes.iter().map(|(name, _)| name.clone()).collect(),
-        ..DeployContext::default()
-    };
-    let plan_data = |all: &[ServicePlan]| data::fetch(&ctx.client, all, &context);
-    let socket_notes = socket::place(services, cluster, &plan_data, diagnostics)?;
-    let data = plan_data(services)?;
-    let mut notes = data::apply(&data, services, diagnostics);
-    notes.extend(socket_notes);
-    Ok((data, notes))
-}
-
-/// Prints `warnings`, and those about the deploy as a whole.
-fn warn(
-    ctx: &mut Context,
-    stack: &Stack,
-    services: &[ServicePlan],
-    mut warnings: Vec<String>,
-    options: &DeployOptions,
-) -> Result<(), CliError> {
-    warnings.extend(defaults_warning(stack.defaults_warning.clone(), services));
-    warnings.iter().try_for_each(|it| ctx.print_error(&format!("WARNING: {it}")))?;
-    if options.with_registry_auth && stack.defaults == Defaults::Swarm {
-        warn_without_login(ctx, services)?;
-    }
-    Ok(())
-}
-
-/// A conflict of names fails at once, because the findings of later checks would follow from it.
-fn prepare_services(
-    ctx: &Context,
-    services: &mut [ServicePlan],
-    cluster: &Cluster,
-    prune: &[Removal],
-    diagnostics: &mut Diagnostics,
-) -> Result<(), CliError> {
-    services.iter_mut().for_each(keep_job_unnamed);
-    resources::check_volume_options(&ctx.client, services, cluster, diagnostics);
-    let mut conflicts = Diagnostics::default();
-    names::check(services, &cluster.services, prune, &mut conflicts);
-    load::report(conflicts)
-}
-
 fn check_resources(
     ctx: &Context,
     stack: &Stack,
@@ -308,16 +293,6 @@ fn check_resources(
     resources::check_external_volumes(&ctx.client, stack, cluster, diagnostics)?;
     if ctx.client.is_remote() {
         resources::reject_relative_binds(stack, diagnostics);
-    }
-    Ok(())
-}
-
-/// Warns if no service has a registry login, with one image as the example.
-fn warn_without_login(ctx: &mut Context, services: &[ServicePlan]) -> Result<(), CliError> {
-    if services.iter().all(|it| it.registry_auth.is_none()) {
-        let images = services.iter().map(|it| image_of(&it.desired.spec));
-        let image = images.max_by_key(|image| image.matches('/').count());
-        registry_auth::requested_header(ctx, image.unwrap_or_default())?;
     }
     Ok(())
 }
@@ -349,7 +324,8 @@ fn find_orphans(stack: &Stack, cluster: &Cluster, prune: bool) -> (Vec<Service>,
             && !is_exempt
     };
     let orphans = cluster.services.iter().filter(|it| is_orphan(it));
-    let removals = orphans.clone().filter(|_| prune).map(Removal::of_service).collect();
+    let removals =
+        if prune { orphans.clone().map(Removal::of_service).collect() } else { Vec::new() };
     (orphans.filter(|it| !it.spec.kind().is_one_off()).cloned().collect(), removals)
 }
 
@@ -372,53 +348,6 @@ fn replace(
     Some(Removal::of_service(&old))
 }
 
-fn service_notes(service: &ServicePlan) -> impl Iterator<Item = Problem> {
-    digest_note(service).into_iter().chain(kill_switch_note(service))
-}
-
-/// The note for a service whose tag now means another image.
-fn digest_note(service: &ServicePlan) -> Option<Problem> {
-    let (old, new) = (image_of(&service.current.as_ref()?.spec), image_of(&service.desired.spec));
-    let digest = |image: &str| Reference::parse(image).ok()?.digest();
-    let (tag, to) = (strip_digest(new), digest(new)?);
-    let from = digest(old).map_or_else(|| "each node's copy".to_owned(), |it| it.short());
-    (old != new && strip_digest(old) == tag).then(|| {
-        let (name, to) = (service.name(), to.short());
-        Problem::new(format!("Image {tag} of service {name} changes from {from} to {to}"))
-            .about(name)
-    })
-}
-
-pub(crate) fn kill_switch_note(service: &ServicePlan) -> Option<Problem> {
-    let is_set =
-        |spec: &ServiceSpec| spec.task_template.container_spec.iter().any(|it| it.kill_switch);
-    let (spec, name) = (&service.desired.spec, service.name());
-    let is_shared = !network_mode(spec).is_empty();
-    let (start, route) = match (service.current.iter().any(|it| is_set(&it.spec)), is_set(spec)) {
-        (false, true) => ("The", "only through its tunnel"),
-        (true, false) if is_shared => ("WARNING: from now on, the", "without its tunnel too"),
-        _ => return None,
-    };
-    Some(
-        Problem::new(format!(
-            "{start} services in the network of {name} reach the LAN and the internet {route}"
-        ))
-        .about(name)
-        .mention("see kill_switch in", "skep help sidecars"),
-    )
-}
-
-fn keeping_note(orphan: &Service, defaults: Defaults) -> Problem {
-    let is_member = network_mode(&orphan.spec).starts_with(SERVICE_PREFIX);
-    let risk = if is_member { " and may lose its shared network" } else { "" };
-    let flag = if defaults == Defaults::Compose { "--remove-orphans" } else { "--prune" };
-    let name = &orphan.spec.name;
-    Problem::new(format!(
-        "Keeping service {name}, which is not in the file{risk}: {flag} removes it"
-    ))
-    .about(name)
-}
-
 /// Adapts the manager's remedies, which name the flag of `stack deploy`, to `compose up`.
 fn use_compose_flags(diagnostics: &mut Diagnostics) {
     for message in diagnostics.errors.iter_mut().map(|error| &mut error.message) {
@@ -439,18 +368,6 @@ fn remove_skipped(services: &mut Vec<ServicePlan>, stack: &Stack, diagnostics: &
     for service in services {
         service.desired.depends_on.retain(|it| !skipped.contains(&it.service));
     }
-}
-
-/// The warning for a `stack deploy` that changes services of a file or a project for Compose.
-fn defaults_warning(of_file: Option<String>, services: &[ServicePlan]) -> Option<String> {
-    let is_switched = |service: &ServicePlan| {
-        service.current.iter().any(|it| it.spec.kind().is_compose())
-            && !service.desired.spec.kind().is_compose()
-    };
-    let switch = "the stack was deployed with 'compose up', and now restarts with the defaults of \
-                  'stack deploy': see 'skep help compose'";
-    let switch = services.iter().any(is_switched).then(|| switch.to_owned());
-    switch.or(of_file.filter(|_| services.iter().any(ServicePlan::needs_write)))
 }
 
 /// The IDs of the secrets and configs in any current or previous spec after the deploy.
