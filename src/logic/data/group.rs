@@ -1,10 +1,15 @@
 //! Finds the services and data that must be on one node, and checks whether a node can take them.
 //!
-//! After a removal, the store keeps only a service's claims. They record no slot or spec version, so
-//! all claims with one service name on one node then form one group.
+//! A *group* is closed under sharing: it has every slot that uses some of its data, and all data of
+//! those slots. A bind source is shared with any bind source that contains it.
 //!
-//! A tool that mounts the folders of other projects, as in `/opt/stacks`, takes them along if it
-//! moves. They do not take it along, and so do not join each other through it.
+//! There is one exception. A management tool may mount a directory with the folders of other projects,
+//! such as `/opt/stacks`. The tool's group includes those projects, because moving the directory moves
+//! their files. The group of such a project does not include the tool. Otherwise the tool would tie
+//! all projects into one group.
+//!
+//! The store keeps only the claims of a removed service, and a claim has no slot or spec version. All
+//! claims of one removed service on one node therefore form one group.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +47,8 @@ pub(crate) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    /// Those of `services` that are connected to `names`. With a node, only through its copies.
+    /// The group of `names`, with members from `services`. With a `node`, a service joins only if it
+    /// uses that node's copy of the data.
     pub(super) fn among(
         catalog: &Catalog<'_>,
         services: &mut dyn Iterator<Item = &'a Service>,
@@ -50,40 +56,53 @@ impl<'a> Group<'a> {
         node: Option<NodeId>,
     ) -> Self {
         let mut group = Self { members: Vec::new(), names: Vec::new() };
+        if names.is_empty() {
+            return group;
+        }
         names.iter().for_each(|name| group.add_name(name));
-        let services =
-            services.take_while(|_| !names.is_empty()).filter(|it| !is_finished_run(catalog, it));
+        let services = services.filter(|service| !is_finished_run(catalog, service));
         let services = Vec::from_iter(services.map(|it| (it, shared_data(&it.spec))));
+        // A breadth-first search, with `group.names` as its queue.
         let mut next = 0;
         while let Some(name) = group.names.get(next).cloned() {
             next += 1;
             for (service, shared) in &services {
-                let is_shared = shared.iter().any(|other| {
-                    name.overlaps(other)
-                        && !catalog.is_above_project(service.spec.name.as_str(), other, &name)
-                });
-                let slots = if is_shared {
-                    all_slots(catalog, service)
-                } else {
-                    slots_for(&service.spec, &name)
-                };
-                for slot in slots {
-                    if group.has(service, slot)
-                        || node.is_some_and(|node| !uses_copy(catalog, service, &name, node))
-                    {
-                        continue;
-                    }
-                    let task = image_volumes::next_task(catalog, service, slot);
-                    let data = local_data(&service.spec, &task);
-                    if is_shared || data.iter().any(|it| it.name == name) {
-                        let names = data.iter().map(|it| &it.name).chain(shared);
-                        names.for_each(|other| group.add_name(other));
-                        group.members.push(Member { service, task });
-                    }
-                }
+                group.add_users(catalog, service, shared, &name, node);
             }
         }
         group
+    }
+
+    /// Adds the slots of `service` that use `name`, with all their data. `shared` is the data that all
+    /// its slots use.
+    fn add_users(
+        &mut self,
+        catalog: &Catalog<'_>,
+        service: &'a Service,
+        shared: &[DataName],
+        name: &DataName,
+        node: Option<NodeId>,
+    ) {
+        let is_shared = shared.iter().any(|other| {
+            name.overlaps(other)
+                && !catalog.is_above_project(service.spec.name.as_str(), other, name)
+        });
+        let slots =
+            if is_shared { all_slots(catalog, service) } else { slots_for(&service.spec, name) };
+        for slot in slots {
+            if self.has(service, slot)
+                || node.is_some_and(|node| !uses_copy(catalog, service, name, node))
+            {
+                continue;
+            }
+            let task = image_volumes::next_task(catalog, service, slot);
+            let data = local_data(&service.spec, &task);
+            if is_shared || data.iter().any(|it| it.name == *name) {
+                let names = data.iter().map(|it| &it.name).chain(shared);
+                names.for_each(|other| self.add_name(other));
+                self.members.push(Member { service, task });
+            }
+        }
     }
 
     /// The other services of a service's group, wherever they run.
@@ -106,8 +125,11 @@ impl<'a> Group<'a> {
 
     /// If no service uses the group, adds the unused data that removed services have claimed beside it.
     pub(crate) fn with_removed_services(mut self, catalog: &Catalog<'a>, node: NodeId) -> Self {
+        if !self.members.is_empty() {
+            return self;
+        }
         let mut next = 0;
-        while let Some(name) = self.names.get(next).filter(|_| self.members.is_empty()).cloned() {
+        while let Some(name) = self.names.get(next).cloned() {
             next += 1;
             let mut removed = catalog.record(&name).claims.clone();
             removed.retain(|it| it.node == node && catalog.service(&it.service).is_none());
@@ -220,8 +242,9 @@ impl<'a> Group<'a> {
 }
 
 impl Catalog<'_> {
-    /// Whether the path `outer` of the service `tool` contains `inner` and the Compose files of the
-    /// other projects that claim that.
+    /// Whether `tool` is a management tool in the sense of this module's comment. That is so if its
+    /// bind source `outer` contains `inner`, and also the Compose file of another project that claims
+    /// `inner`.
     pub(crate) fn is_above_project(&self, tool: &str, outer: &DataName, inner: &DataName) -> bool {
         if outer == inner || !outer.contains(inner) {
             return false;

@@ -6,9 +6,13 @@
 //! target → source    a Response to each Query
 //! ```
 //!
-//! A slice changes no file. It stores the copy's hashes in the index. If it finds a difference that
-//! no write explains, it marks the file, and the next round reads that file and decides: it repairs a
-//! modified file, reports a write that the hint has missed, or stops because a disk is failing.
+//! A slice changes no file. It stores the copy's block hashes in the index. If no write explains a
+//! difference, the slice sets the file's stamp to [`MUST_COMPARE`]. The next round then reads the whole
+//! file, and does one of three things:
+//!
+//! - It repairs the copy of a modified file.
+//! - It reports a write that the hint has missed.
+//! - It stops, because one of the two disks is failing.
 //!
 //! **Invariant:** the index describes the copy wherever a slice ends, so the token stays valid.
 
@@ -21,7 +25,7 @@ use nix::sys::stat::fstat;
 use super::blocks::{self, Content, ZEROS};
 use super::exchange::{Begin, RoundMessage};
 use super::hint::BlockSet;
-use super::index::{Block, DESCRIBED, Entry, Index, UNKNOWN, UNSTAMPED};
+use super::index::{Block, Entry, Index, MUST_COMPARE, UNKNOWN, UNSTAMPED};
 use super::query::{Peer, Query, positions};
 use super::stamp::{self, Status};
 use super::{Tree, tree};
@@ -99,7 +103,7 @@ struct Slice<'a> {
     clock_steps: u64,
     start_clock: u64,
     deadline: Instant,
-    /// Every slice makes progress, however short it is.
+    /// The slice has sent a query. It always sends one, so that even the shortest makes progress.
     has_asked: bool,
     position: &'a mut Comparison,
     peer: &'a mut dyn Peer,
@@ -127,6 +131,7 @@ impl Slice<'_> {
         Ok(Progress::Finished)
     }
 
+    /// Compares the file at the current position, from the block at which the last slice has ended.
     fn compare_file(&mut self, entry: &mut Entry) -> Result<Progress, PassError> {
         let path = self.position.names.join(&b'/');
         // The next round deals with a file that was removed, or cannot be opened.
@@ -134,9 +139,10 @@ impl Slice<'_> {
         let mut known = std::mem::take(&mut entry.blocks).into_vec();
         let progress = self.compare_windows(&path, content.as_ref(), &mut known, entry);
         entry.blocks = known.into();
+        // The hint has missed no write if the file is older than the comparison and equals its copy.
         if let (Ok(Progress::Finished), Some(watch), Some(content)) =
             (&progress, &mut entry.watch, &content)
-            && entry.stamp != DESCRIBED
+            && entry.stamp != MUST_COMPARE
             && status_of(content).is_ok_and(|status| status.is_older_than(self.start_clock))
         {
             watch.is_unverified = false;
@@ -161,22 +167,26 @@ impl Slice<'_> {
         entry: &mut Entry,
     ) -> Result<Progress, PassError> {
         loop {
-            if std::mem::replace(&mut self.has_asked, true) && Instant::now() >= self.deadline {
+            if self.has_asked && Instant::now() >= self.deadline {
                 return Ok(Progress::OutOfTime);
             }
+            self.has_asked = true;
             let start = self.position.block;
             let query =
                 Query { path: path.to_vec(), blocks: start..start.saturating_add(WINDOW_BLOCKS) };
             self.compare_window(&query, content, known, entry)?;
-            let next = known.get(positions(known, &query.blocks).end);
-            // The next round reads all of a marked file.
-            match next.filter(|_| entry.stamp != DESCRIBED) {
+            if entry.stamp == MUST_COMPARE {
+                // The next round reads the whole file anyway.
+                return Ok(Progress::Finished);
+            }
+            match known.get(positions(known, &query.blocks).end) {
                 Some((number, _)) => self.position.block = *number,
                 None => return Ok(Progress::Finished),
             }
         }
     }
 
+    /// Compares the blocks of one query. `known` has the hashes that the index records for the copy.
     fn compare_window(
         &mut self,
         query: &Query,
@@ -203,19 +213,20 @@ impl Slice<'_> {
         if !is_copy_intact {
             // The hint does not know of changes to the copy.
             entry.watch = None;
-            entry.stamp = DESCRIBED;
+            entry.stamp = MUST_COMPARE;
         } else if let (Some(content), Some(own)) = (content, own) {
             let is_explained =
                 own.and_then(|own| self.is_explained(content, query, &own, known, entry));
             // The round also reports an error of the disk.
             if !is_explained.unwrap_or(false) {
                 entry.watch.iter_mut().for_each(|watch| watch.must_verify = true);
-                entry.stamp = DESCRIBED;
+                entry.stamp = MUST_COMPARE;
             }
         }
         Ok(())
     }
 
+    /// The hashes of these blocks on the source's disk.
     fn read_window(
         &self,
         content: &Content,
@@ -256,24 +267,23 @@ impl Slice<'_> {
             return Ok(false);
         }
         let status = status_of(content)?;
-        match entry.watch.as_mut().filter(|watch| watch.inode == status.inode) {
-            Some(watch) => {
-                // The file may have grown since it was opened.
-                let current = Content { file: content.file.try_clone()?, size: status.size };
-                let has_missed =
-                    watch.changes(&current, known, false).and_then(|hinted| match hinted {
-                        Some(hinted) => watch.has_missed(&current, known, &hinted, differing),
-                        None => Ok(false),
-                    });
-                if has_missed.is_err() {
-                    entry.watch = None;
-                }
-                Ok(!has_missed?)
-            }
-            None => Ok(true),
+        let Some(watch) = entry.watch.as_mut().filter(|watch| watch.inode == status.inode) else {
+            // Without a watch, a write may have changed any block.
+            return Ok(true);
+        };
+        // The file may have grown since it was opened.
+        let current = Content { file: content.file.try_clone()?, size: status.size };
+        let has_missed = watch.changes(&current, known, false).and_then(|hinted| match hinted {
+            Some(hinted) => watch.has_missed(&current, known, &hinted, differing),
+            None => Ok(false),
+        });
+        if has_missed.is_err() {
+            entry.watch = None;
         }
+        Ok(!has_missed?)
     }
 
+    /// Whether the file still has the stamp that the last round has recorded.
     fn is_unchanged(&self, content: &Content, entry: &Entry) -> bool {
         let now = stamp::now();
         status_of(content)
@@ -285,6 +295,7 @@ fn status_of(content: &Content) -> io::Result<Status> {
     Ok(Status::of(&fstat(&content.file)?))
 }
 
+/// A block without a recorded hash has only zeros.
 fn hash_of(blocks: &[Block], block: u32) -> [u8; 8] {
     let found = blocks.binary_search_by_key(&block, |(number, _)| *number);
     found.map_or(ZEROS.to_le_bytes(), |position| blocks[position].1)

@@ -21,10 +21,10 @@ pub(super) const MESSAGE_BLOCKS_MAX: usize = 4_096;
 /// The stamp of a file that the next pass must read.
 pub(super) const UNSTAMPED: u64 = 0;
 
-/// The same, for a file whose hashes come from the copy's disk.
-pub(super) const DESCRIBED: u64 = 1;
+/// The next pass must read the whole file, and compare it with hashes that come from the copy's disk.
+pub(super) const MUST_COMPARE: u64 = 1;
 
-/// The same, for a file of which the copy has only listed the size and the metadata.
+/// The next pass must read the file. The copy has listed only its size and its metadata.
 pub(super) const LISTED: u64 = 2;
 
 /// In place of the hash of a block whose content in the copy is not known.
@@ -166,7 +166,7 @@ fn receive_entries(
                 let children = receive_entries(channel, depth + 1, totals)?.into();
                 entries.push(Entry {
                     name,
-                    stamp: if is_listed { LISTED } else { DESCRIBED },
+                    stamp: if is_listed { LISTED } else { MUST_COMPARE },
                     header,
                     blocks,
                     watch: None,

@@ -19,7 +19,7 @@ use skep_model::standby::{FailureKind, Size, Summary};
 
 use super::blocks::{self, Content};
 use super::hint::Hints;
-use super::index::{BLOCKS_MAX, DESCRIBED, Entry, FILES_MAX, Index, LISTED, UNKNOWN, UNSTAMPED};
+use super::index::{BLOCKS_MAX, Entry, FILES_MAX, Index, LISTED, MUST_COMPARE, UNKNOWN, UNSTAMPED};
 use super::stamp::{self, Status};
 use super::tree::{self, DEPTH_MAX};
 use super::{Change, PAUSE_SETTING, RoundError, Sink, Tree, links};
@@ -284,14 +284,15 @@ impl Scanner<'_> {
         // A pause has no time to write dirty pages.
         let mut stamp = stamp.filter(|_| self.is_reliable && self.deadline.is_none());
         let watch = entry.watch.take().filter(|it| it.inode == status.inode && !self.hints.is_off);
-        let (is_described, had_content) = (entry.stamp == DESCRIBED, !entry.blocks.is_empty());
+        let (must_compare, had_content) = (entry.stamp == MUST_COMPARE, !entry.blocks.is_empty());
         let is_listed = entry.stamp == LISTED;
         let is_modified = self.put(kind.clone(), Metadata::read(file)?, entry)?;
         let is_settled = self.is_reliable && status.is_older_than(self.index.source_clock);
         // In a file that was copied with the hint, a difference is a missed write.
         let is_hinted = watch.as_ref().is_some_and(|it| it.is_unverified);
-        let must_match = is_described && is_settled && !is_modified && !is_hinted;
-        (entry.stamp, self.pass.is_clean) = (if must_match { DESCRIBED } else { UNSTAMPED }, false);
+        let must_match = must_compare && is_settled && !is_modified && !is_hinted;
+        (entry.stamp, self.pass.is_clean) =
+            (if must_match { MUST_COMPARE } else { UNSTAMPED }, false);
         if kind == FileKind::Directory {
             self.list(file, entry)?;
         } else if let FileKind::Regular { size: size @ 1.. } = kind {
@@ -319,12 +320,12 @@ impl Scanner<'_> {
                 return Ok(());
             }
             // The comparison is about the disk, not the page cache.
-            if is_settled && (is_described || self.index.source_clock == u64::MAX) {
+            if is_settled && (must_compare || self.index.source_clock == u64::MAX) {
                 fadvise(&content.file, 0, None, Advice::DontNeed).map_err(io::Error::from)?;
             }
             entry.watch = watch;
             if entry.watch.is_none() && self.deadline.is_none() {
-                let has_changed = had_content && (is_modified || !(is_described || is_listed));
+                let has_changed = had_content && (is_modified || !(must_compare || is_listed));
                 entry.watch = self.hints.watch(directory, &content, has_changed);
             }
             let mut known = std::mem::take(&mut entry.blocks).into_vec();
