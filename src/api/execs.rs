@@ -102,7 +102,7 @@ impl ExecRegistry {
         let mut bytes = [0; 32];
         getrandom::fill(&mut bytes)
             .map_err(|error| ApiError::new(500, format!("cannot generate an exec ID: {error}")))?;
-        let id = hex::encode(&bytes);
+        let id = hex::encode(bytes);
         let mut execs = self.lock.lock();
         if execs.len() >= EXECS_MAX {
             execs.iter_mut().for_each(Exec::refresh_state);

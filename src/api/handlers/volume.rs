@@ -247,7 +247,7 @@ fn random_name() -> Result<String, ApiError> {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
         .map_err(|error| ApiError::new(500, format!("cannot generate a volume name: {error}")))?;
-    Ok(hex::encode(&bytes))
+    Ok(hex::encode(bytes))
 }
 
 fn find_volume(engine: &dyn Engine, name: &DataName) -> Result<Volume, ApiError> {

@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn wire_format_is_stable_and_not_a_session_datagram() {
-        let hex = hex::encode(&beacon(1));
+        let hex = hex::encode(beacon(1));
         assert_eq!(hex, include_str!("../../../tests/data/wire/beacon-level-6.txt").trim());
         assert!(is_beacon(&beacon(1)));
         assert_eq!(Header::read(&beacon(1)), None, "older releases must drop it");

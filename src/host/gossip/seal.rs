@@ -251,7 +251,7 @@ mod tests {
     /// The layout is frozen, because other releases must read it.
     #[test]
     fn wire_format_is_stable() {
-        let hex = hex::encode(&sealed());
+        let hex = hex::encode(sealed());
         let expected = "110302020202010101010101010101010101\
                     00000000004d";
         assert_eq!(&hex[..48], expected);

@@ -161,7 +161,7 @@ impl SealedCopies {
             // A repository's name can be longer than a file's.
             Key::Registry(name) => {
                 let hash = digest(&SHA256, name.as_bytes());
-                let hex = hex::encode(&hash.as_ref());
+                let hex = hex::encode(hash.as_ref());
                 format!("registry-{hex}")
             }
         })

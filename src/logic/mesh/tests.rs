@@ -448,7 +448,7 @@ fn update_encoding_is_frozen() {
     };
     let bytes = wire::encode_mesh(&update, 1).unwrap();
     assert_eq!(wire::decode_mesh(&bytes).unwrap(), update);
-    let lines = bytes.chunks(32).map(|line| hex::encode(line));
+    let lines = bytes.chunks(32).map(hex::encode);
     let lines: Vec<String> = lines.collect();
     expect_file!["../../../tests/data/wire/mesh-1.hex"].assert_eq(&(lines.join("\n") + "\n"));
 }

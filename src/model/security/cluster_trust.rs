@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn hex(bytes: &[u8]) -> String {
-        hex::encode(&bytes) + "\n"
+        hex::encode(bytes) + "\n"
     }
 
     #[test]

@@ -76,7 +76,7 @@ mod tests {
         ] {
             let (from, to) = (from.parse().unwrap(), to.parse().unwrap());
             assert_eq!(String::from_utf8(version_1(from, to)).unwrap(), v1);
-            let hex = hex::encode(&version_2(from, to));
+            let hex = hex::encode(version_2(from, to));
             assert_eq!(hex, v2.replace(' ', ""));
         }
     }

@@ -71,7 +71,7 @@ fn records() -> Vec<Entry> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    hex::encode(&bytes)
+    hex::encode(bytes)
 }
 
 #[test]

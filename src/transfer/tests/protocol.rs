@@ -186,7 +186,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         is_damaged: true,
     };
     let encoded = messages.iter().map(postcard::to_vec).chain([postcard::to_vec(&state)]);
-    let lines = encoded.map(|bytes| hex::encode(&bytes.unwrap()) + "\n");
+    let lines = encoded.map(|bytes| hex::encode(bytes.unwrap()) + "\n");
     expect_test::expect_file!["../../../tests/data/wire/standby-rounds.hex"]
         .assert_eq(&lines.collect::<String>());
 }

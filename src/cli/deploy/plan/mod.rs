@@ -44,6 +44,7 @@ use skep_model::verdict::Verdict;
 
 use self::addresses::{AddressPlan, AddressPlanner};
 use self::images::Images;
+use self::networks::NetworkPlan;
 use self::payloads::PayloadPlan;
 use self::services::{Planner, ServicePlan, needs_replacement};
 use super::cluster::Cluster;
@@ -229,7 +230,7 @@ impl Draft<'_> {
         &mut self,
         ctx: &Context,
         retained: &[&Service],
-        networks: &networks::NetworkPlan,
+        networks: &NetworkPlan<'_>,
     ) -> Result<AddressPlan, CliError> {
         let Self { stack, cluster, options, services, diagnostics } = self;
         let holders = order::port_holders(&ctx.client, cluster.feature_level, services, retained)?;

@@ -121,7 +121,7 @@ fn samples() -> Vec<Message> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    hex::encode(&bytes)
+    hex::encode(bytes)
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn route_changes() -> [Message; 3] {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    hex::encode(&bytes)
+    hex::encode(bytes)
 }
 
 #[test]

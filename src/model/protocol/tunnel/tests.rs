@@ -38,7 +38,7 @@ fn samples() -> Vec<ControlFrame> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    hex::encode(&bytes)
+    hex::encode(bytes)
 }
 
 fn decode(chunks: &[&[u8]]) -> Result<(Vec<u8>, Vec<ControlFrame>), FrameError> {
