@@ -89,6 +89,55 @@ fn headers_keep_values_that_ustar_cannot_hold() {
 }
 
 #[test]
+fn an_attribute_name_need_not_be_utf8() {
+    let xattrs = vec![(b"user.\xff".to_vec(), b"value".to_vec())];
+    let written = Entry { xattrs, ..entry(Kind::Regular, "f", "") };
+    let read = TarStream::new(&header::encode(&written)[..]).next_entry().unwrap().unwrap();
+    assert_eq!(read.xattrs, written.xattrs);
+}
+
+#[test]
+fn a_sparse_file_may_have_more_data_than_the_ustar_size_can_hold() {
+    let extent = sparse::Extent { offset: 11 << 30, length: 9 << 30 };
+    let map = sparse::SparseMap { size: 20 << 30, extents: vec![extent] };
+    let size = map.encode().len() as u64 + extent.length;
+    let written = Entry { size, ..entry(Kind::Regular, "f", "") };
+    let bytes = [header::encode_sparse(&written, map.size), map.encode()].concat();
+    let mut tar = TarStream::new(&bytes[..]).with_sparse_files();
+    assert_eq!(tar.next_entry().unwrap().unwrap().size, extent.length);
+    assert_eq!(tar.take_sparse_map(), Some(map));
+}
+
+#[test]
+fn a_pax_record_with_a_damaged_length_is_rejected() {
+    let mut bytes = tar(&[(Kind::Regular, &"p".repeat(120), "")]);
+    bytes[reader::BLOCK] = b'x';
+    let error = TarStream::new(&bytes[..]).next_entry().unwrap_err().to_string();
+    assert_eq!(error, "invalid tar archive at entry \"PaxHeader\": its PAX header is broken");
+}
+
+#[test]
+fn the_entries_of_a_released_backup_encode_to_the_same_bytes() {
+    let released = include_bytes!("../../tests/data/released/volume-0.10.0.tar");
+    let mut tar = TarStream::new(&released[..]).with_sparse_files();
+    let mut encoded = header::backup_mark();
+    while let Some(mut entry) = tar.next_entry().unwrap() {
+        if let Some(map) = tar.take_sparse_map() {
+            entry.size += map.encode().len() as u64;
+            encoded.extend(header::encode_sparse(&entry, map.size));
+            encoded.extend(map.encode());
+        } else {
+            encoded.extend(header::encode(&entry));
+        }
+        tar.read_to_end(&mut encoded).unwrap();
+        encoded.extend(header::padding(entry.size));
+    }
+    encoded.extend(header::trailer());
+    let checksum_offset = released.len() - reader::BLOCK;
+    assert_eq!(encoded, released[..checksum_offset]);
+}
+
+#[test]
 fn no_entry_writes_outside_the_destination() {
     use Kind::{Directory, HardLink, Regular, Symlink};
     let scratch = Scratch::new("escape");
