@@ -1,4 +1,8 @@
 //! Encodes tar headers: ustar, preceded by a PAX header for values that ustar cannot hold.
+//!
+//! The builder of `tar-core` 0.1.0 writes a wrong size for a sparse file with 8 GiB of data or more.
+//! It puts a long name that is not UTF-8 into a PAX record, on which bsdtar fails. It also chooses
+//! the name of the PAX header, by which a restore recognises skep's archives.
 
 use std::ops::Range;
 

@@ -4,6 +4,14 @@
 //! headers, and accepts sparse files only on request. The caller interprets paths.
 //!
 //! The `tar` crate buffers extended headers without a limit and rejects PAX values with a newline.
+//! The parser of `tar-core` 0.1.0 fails on archives that skep writes, and accepts damaged ones:
+//!
+//! - It rejects a sparse file with 8 GiB of data or more, whose size is only in a PAX record.
+//! - It rejects an extended attribute whose name is not UTF-8.
+//! - It rejects a time before 1970, unless it is told to ignore all invalid PAX values.
+//! - It skips a zeroed header, and applies the PAX records of that entry to the next one.
+//! - It ends a PAX header silently at a damaged length, which cuts a long name to 100 bytes.
+//! - It reads a size of 2^64 + 4 as 4.
 
 use std::io::{self, Read, Seek};
 
@@ -399,14 +407,15 @@ pub(super) fn parse_number(field: &[u8]) -> Option<u64> {
     if text.is_empty() { Some(0) } else { u64::from_str_radix(text, 8).ok() }
 }
 
+/// The checksum is the sum of the block's bytes, with spaces in place of its own field. Some old
+/// programs add them as signed bytes.
 fn is_checksum_valid(block: &[u8; BLOCK]) -> bool {
-    let counted = |index: usize, byte: u8| if (148..156).contains(&index) { b' ' } else { byte };
-    let bytes = || block.iter().enumerate().map(|(index, byte)| counted(index, *byte));
-    let unsigned: u64 = bytes().map(u64::from).sum();
-    let signed: i64 = bytes().map(|byte| i64::from(byte.cast_signed())).sum();
-    let declared = parse_number(&block[148..156]);
-    declared == Some(unsigned)
-        || declared.is_some_and(|declared| i64::try_from(declared) == Ok(signed))
+    let Some(declared) = parse_number(&block[148..156]) else { return false };
+    let mut summed = *block;
+    summed[148..156].fill(b' ');
+    let signed_sum = || summed.iter().map(|byte| i64::from(byte.cast_signed())).sum::<i64>();
+    declared == summed.iter().copied().map(u64::from).sum::<u64>()
+        || declared.cast_signed() == signed_sum()
 }
 
 /// Applies the records of one PAX header: `length key=value\n`, one after another.
@@ -525,6 +534,7 @@ mod tests {
         assert_eq!(parse_number(&[0; 8]), Some(0));
         assert_eq!(parse_number(&[0x80, 0, 0, 0, 0, 0, 1, 0]), Some(256));
         assert_eq!(parse_number(&[0xff; 8]), None);
+        assert_eq!(parse_number(&[0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 4]), None);
         assert_eq!(parse_number(b"9999999\0"), None);
         assert_eq!(pax_time("12.5"), Some((12, 500_000_000)));
         assert_eq!(pax_time("-1.25"), Some((-2, 750_000_000)));
