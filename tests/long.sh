@@ -52,7 +52,7 @@ stage_kills() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo_test --quiet --test it -- --nocapture crash_recovery:: images::crash::
+    SOAK=1 SEED=$((RANDOM * 32768 + RANDOM)) cargo_test --quiet --test it -- --nocapture daemon::crash_recovery:: images::crash::
   done
 }
 
@@ -78,7 +78,7 @@ stage_mesh() {
   local round
   for round in $(seq "${ROUNDS:-5}"); do
     echo "round $round"
-    TIME_BUDGETS=1 cargo_test --quiet --test it -- --nocapture --test-threads 1 cluster::mesh:: cluster::discovery::
+    TIME_BUDGETS=1 cargo_test --quiet --test it -- --nocapture --test-threads 1 networking::mesh:: networking::discovery::
   done
 }
 

@@ -5,6 +5,7 @@
 mod cluster_check;
 mod dashboard;
 mod diagnostics;
+mod dial_stdio;
 mod docker;
 mod login;
 mod mock;

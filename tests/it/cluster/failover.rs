@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::{Cluster, address, task_nodes};
 use crate::budgets::{rounds, time_budget};
-use crate::crash_recovery::power_cut;
+use crate::daemon::crash_recovery::power_cut;
 use crate::node::Node;
 
 /// The IDs of all tasks, including those that have ended. A replacement that a returning task has
@@ -107,7 +107,7 @@ fn the_heartbeat_period_delays_replacement() {
 }
 
 /// The index of the node that leads.
-pub(super) fn leader(cluster: &Cluster, observer: usize) -> usize {
+pub(crate) fn leader(cluster: &Cluster, observer: usize) -> usize {
     cluster.nodes[observer].wait("a leader", || {
         let nodes = cluster.nodes[observer].api("/nodes");
         let leader = nodes.as_array()?.iter().find(|it| it["ManagerStatus"]["Leader"] == true)?;

@@ -23,7 +23,7 @@ use super::history::{
 use super::{Cluster, address, run_checked};
 use crate::budgets::rounds;
 use crate::node::{Node, WAIT_TIMEOUT, kill_leftovers, pause};
-use crate::trust::Clocks;
+use crate::security::trust::Clocks;
 
 /// Replicas of the service whose containers are watched.
 const REPLICAS: usize = 6;

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use super::address_change::set_hostname;
+use super::node_addresses::set_hostname;
 use super::{Cluster, address, run_ip};
 use crate::node::{SKEP, run_checked};
 
@@ -62,7 +62,7 @@ fn a_new_host_name_is_followed() {
     let create = "service create -q --name web --constraint node.hostname==shop-7 \
                   --hostname on-{{.Node.Hostname}} skep/hello";
     manager.ok(&Vec::from_iter(create.split(' ')));
-    let pid = crate::service::task_pid(&manager.wait_running("web", 1)[0]).to_string();
+    let pid = crate::services::lifecycle::task_pid(&manager.wait_running("web", 1)[0]).to_string();
     let name = run_checked(Command::new("nsenter").args(["-t", &pid, "-u", "uname", "-n"]));
     assert_eq!(name.stdout, b"on-shop-7\n");
 }

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEAL_GRACE_PERIOD: Duration = Duration::from_secs(12);
 
 /// Runs `skep` against a socket.
-pub(super) fn run_skep(socket: &Path, args: &[&str]) -> CommandOutput {
+pub(crate) fn run_skep(socket: &Path, args: &[&str]) -> CommandOutput {
     let mut command = Command::new(SKEP);
     command.args(args).env("SKEP_HOST", format!("unix://{}", socket.display()));
     CommandOutput::from_output(command.stdin(Stdio::null()).output().expect("skep"))
@@ -31,24 +31,24 @@ pub(super) fn run_skep(socket: &Path, args: &[&str]) -> CommandOutput {
 
 /// The results of one writer.
 #[derive(Debug, Default)]
-pub(super) struct WriterResults {
+pub(crate) struct WriterResults {
     /// Services whose creation was acknowledged.
-    pub(super) created: Vec<String>,
+    pub(crate) created: Vec<String>,
     /// The highest acknowledged value of the label.
-    pub(super) acked_value: u64,
+    pub(crate) acked_value: u64,
     /// The highest number that it tried to write.
-    pub(super) attempted_value: u64,
+    pub(crate) attempted_value: u64,
     /// The number of errors and timeouts.
-    pub(super) failures: usize,
+    pub(crate) failures: usize,
     /// The longest time without an acknowledgement.
-    pub(super) longest_gap: Duration,
+    pub(crate) longest_gap: Duration,
     /// Reads that returned less than a previously acknowledged value.
-    pub(super) stale_reads: Vec<String>,
+    pub(crate) stale_reads: Vec<String>,
 }
 
 /// A thread that writes until it is stopped.
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(crate) struct Writer {
     name: String,
     stop: Arc<AtomicBool>,
     thread: JoinHandle<WriterResults>,
@@ -56,7 +56,7 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Starts a writer that uses the managers' `sockets`.
-    pub(super) fn start(n: usize, sockets: Arc<Mutex<Vec<PathBuf>>>) -> Self {
+    pub(crate) fn start(n: usize, sockets: Arc<Mutex<Vec<PathBuf>>>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (thread_stop, name) = (Arc::clone(&stop), format!("count{n}"));
         let counter = name.clone();
@@ -65,7 +65,7 @@ impl Writer {
     }
 
     /// Stops the writer. Returns the name of its counter service and its results.
-    pub(super) fn finish(self) -> (String, WriterResults) {
+    pub(crate) fn finish(self) -> (String, WriterResults) {
         self.stop.store(true, Ordering::Relaxed);
         (self.name, self.thread.join().expect("writer"))
     }
@@ -137,14 +137,14 @@ type LiveTasks = BTreeSet<(usize, String)>;
 
 /// A thread that polls the hosts' processes.
 #[derive(Debug)]
-pub(super) struct ProcessWatcher {
+pub(crate) struct ProcessWatcher {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<(Instant, LiveTasks)>>,
 }
 
 impl ProcessWatcher {
     /// Starts watching the hosts with these `exec_roots`.
-    pub(super) fn start(exec_roots: Vec<PathBuf>) -> Self {
+    pub(crate) fn start(exec_roots: Vec<PathBuf>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let thread_stop = Arc::clone(&stop);
         let thread = thread::spawn(move || {
@@ -159,14 +159,14 @@ impl ProcessWatcher {
     }
 
     /// Stops the watcher and returns its samples.
-    pub(super) fn finish(self) -> Vec<(Instant, LiveTasks)> {
+    pub(crate) fn finish(self) -> Vec<(Instant, LiveTasks)> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("watch")
     }
 }
 
 /// The tasks whose shim has a live child.
-pub(super) fn scan_live_tasks(exec_roots: &[PathBuf]) -> LiveTasks {
+pub(crate) fn scan_live_tasks(exec_roots: &[PathBuf]) -> LiveTasks {
     let mut shims = BTreeMap::new();
     let mut parents = BTreeSet::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {
@@ -205,15 +205,15 @@ pub(super) fn scan_live_tasks(exec_roots: &[PathBuf]) -> LiveTasks {
 
 /// A period in which a host was unreachable.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Partition {
-    pub(super) host: usize,
-    pub(super) from: Instant,
-    pub(super) to: Option<Instant>,
+pub(crate) struct Partition {
+    pub(crate) host: usize,
+    pub(crate) from: Instant,
+    pub(crate) to: Option<Instant>,
 }
 
 /// Finds slots that ran on two hosts at once while neither was partitioned, with at most one line
 /// per pair of tasks. `slots` maps tasks to slots; tasks no longer known have none.
-pub(super) fn find_duplicate_slots(
+pub(crate) fn find_duplicate_slots(
     samples: &[(Instant, LiveTasks)],
     slots: &BTreeMap<String, String>,
     partitions: &[Partition],

@@ -1,7 +1,7 @@
 //! Tests a worker that cannot reach any manager.
 
 use super::{Cluster, address, task_nodes};
-use crate::crash_recovery::power_cut;
+use crate::daemon::crash_recovery::power_cut;
 
 #[test]
 fn worker_restores_tasks_after_power_cut_without_a_manager() {

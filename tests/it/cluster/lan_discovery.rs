@@ -7,13 +7,13 @@ use std::process::Command;
 use nix::sched::{CloneFlags, setns};
 
 use super::{Cluster, address};
-use crate::backup::{path_in, with_passphrase};
-use crate::crash_recovery::power_cut;
+use crate::backups::cluster_file::{path_in, with_passphrase};
+use crate::daemon::crash_recovery::power_cut;
 use crate::node::{Node, run_checked};
-use crate::trust::gossip_keys;
+use crate::security::trust::gossip_keys;
 
 /// Binds a UDP socket in a network namespace.
-pub(super) fn bind_in(netns: &str, address: &'static str) -> UdpSocket {
+pub(crate) fn bind_in(netns: &str, address: &'static str) -> UdpSocket {
     let netns = File::open(format!("/run/netns/{netns}")).expect("netns");
     let bind = std::thread::spawn(move || {
         setns(netns, CloneFlags::CLONE_NEWNET).expect("setns");
@@ -141,7 +141,7 @@ fn worker_that_missed_a_key_rotation_finds_a_manager_after_its_unlock() {
         cluster.change_address(n, &address(n), ip);
         cluster.nodes[n].start_daemon();
     }
-    crate::autolock::unlock_and_wait(&cluster.nodes[0], &key);
+    crate::security::autolock::unlock_and_wait(&cluster.nodes[0], &key);
     cluster.wait_ready_at(0, "10.9.0.102");
 }
 

@@ -8,9 +8,9 @@ use super::lan_discovery::bind_in;
 use super::{Cluster, address};
 use crate::budgets::rounds;
 use crate::busybox::busybox_archive;
-use crate::install::script;
 use crate::node::{Node, quoted_skep, run_checked};
 use crate::test_registry::Registry;
+use crate::upgrades::install::script;
 
 /// avahi-daemon in a node's network namespace, with a private `/run`.
 struct Avahi(Child);

@@ -1,13 +1,24 @@
 //! Multi-node tests, with daemons in separate network namespaces on one bridge.
 
-mod address_changes;
-mod builds;
+mod clones;
+pub(crate) mod failover;
 mod faults;
-mod fixed_addresses;
+mod first_boot;
 mod history;
-mod schedules;
-mod sidecars;
-mod walkthrough;
+mod idle;
+mod isolated_worker;
+mod joins;
+mod lan_discovery;
+mod local_names;
+mod node_addresses;
+mod outages;
+mod quorum;
+mod recovery;
+mod setup_warnings;
+mod shutdown;
+mod site;
+mod starvation;
+mod transient_faults;
 
 use std::io::Write as _;
 use std::process::Command;
@@ -16,71 +27,10 @@ use std::time::{Duration, Instant};
 use super::node::{Node, run_checked};
 use crate::budgets::time_budget;
 
-mod address_change;
-mod architectures;
-mod backup;
-mod clones;
-mod cloud;
-mod cluster_view;
-mod compose;
-mod container_names;
-mod container_networks;
-mod containers;
-mod damaged_files;
-mod data_kinds;
-mod data_safety;
-mod devices;
-mod diagnosis;
-mod discovery;
-mod events;
-mod exec;
-mod failover;
-mod first_boot;
-mod floating_ip;
-mod full_disk;
-mod hostnames;
-mod idle;
-mod image_gc;
-mod image_transfer;
-mod interfaces;
-mod isolated_worker;
-mod joins;
-mod lan_discovery;
-mod lease;
-mod load_balancing;
-mod loaded_platforms;
-mod local_names;
-mod logs;
-mod mesh;
-mod nat;
-mod operator;
-mod outages;
-mod private_registry;
-mod prune;
-mod pull_progress;
-mod quorum;
-mod read_only_socket;
-mod recovery;
-mod secrets;
-mod setup_warnings;
-mod shutdown;
-mod site;
-mod standby;
-mod standby_age;
-mod standby_hint;
-mod starvation;
-mod traffic;
-mod transient_faults;
-mod unreadable_records;
-mod upgrade;
-mod volume_archives;
-mod volume_moves;
-mod volumes;
-
 /// Hosts connected by a bridge, which is removed with them.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
-    bridge: String,
+    pub(crate) bridge: String,
 }
 
 impl Cluster {
@@ -100,7 +50,7 @@ impl Cluster {
     }
 
     /// Creates a host's interface. A power cut removes it.
-    fn attach_interface(&self, n: usize) {
+    pub(crate) fn attach_interface(&self, n: usize) {
         let (netns, address) = (&self.nodes[n].netns, address(n));
         let link = format!("link add p{n} up master br0 type veth peer name eth0 netns {netns}");
         run_ip(&self.bridge, &link);
@@ -109,7 +59,7 @@ impl Cluster {
     }
 
     /// Gives a host a new interface after a power cut, once the kernel has removed the old one.
-    fn reattach_interface(&self, n: usize) {
+    pub(crate) fn reattach_interface(&self, n: usize) {
         let show = ["-n", &self.bridge, "link", "show", &format!("p{n}")];
         self.nodes[n].wait("the old link is gone", || {
             (!Command::new("ip").args(show).output().expect("ip").status.success()).then_some(())
@@ -184,7 +134,7 @@ impl Drop for Cluster {
 
 impl Cluster {
     /// Gives a host another address, as DHCP does.
-    fn change_address(&self, n: usize, from: &str, to: &str) {
+    pub(crate) fn change_address(&self, n: usize, from: &str, to: &str) {
         let ns = self.nodes[n].netns.as_str();
         let ip = |args: &[&str]| run_checked(Command::new("ip").args(["-n", ns]).args(args));
         ip(&["addr", "del", &format!("{from}/24"), "dev", "eth0"]);
@@ -202,7 +152,7 @@ impl Cluster {
 }
 
 /// Runs one `ip` command for each line, in a single process.
-fn run_ip(netns: &str, lines: &str) {
+pub(crate) fn run_ip(netns: &str, lines: &str) {
     let (reader, mut writer) = std::io::pipe().expect("pipe");
     writeln!(writer, "{lines}").expect("pipe");
     drop(writer);
@@ -214,7 +164,7 @@ pub(crate) fn address(n: usize) -> String {
 }
 
 /// The nodes that run the service's tasks, excluding tasks that are being stopped.
-fn task_nodes(node: &Node, service: &str) -> Vec<String> {
+pub(crate) fn task_nodes(node: &Node, service: &str) -> Vec<String> {
     let tasks = node.tasks(service, "running").into_iter();
     let desired = tasks.filter(|task| task["DesiredState"] == "running");
     desired.map(|task| task["NodeID"].as_str().unwrap_or_default().to_owned()).collect()

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::{Cluster, address, task_nodes};
-use crate::crash_recovery::power_cut;
+use crate::daemon::crash_recovery::power_cut;
 use crate::node::Node;
 
 /// The IDs of the tasks of `web` that run and are desired to.

@@ -3,10 +3,10 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::traffic::StoppedProxy;
-use super::volume_moves::run;
 use super::{Cluster, address};
+use crate::networking::traffic::StoppedProxy;
 use crate::node::{Node, run_checked};
+use crate::volumes::moves::run;
 
 #[test]
 fn a_stalled_proxy_rejects_no_task() {

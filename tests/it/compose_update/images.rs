@@ -5,7 +5,7 @@ use std::fs;
 use super::{
     FAILING_UPDATE, REGISTRY, UPDATE, assert_reports, log, project, push, release, start, version,
 };
-use crate::compose::Project;
+use crate::compose::projects::Project;
 use crate::node::Node;
 use crate::test_registry::{noise_archive, push_archive};
 

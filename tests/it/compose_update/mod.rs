@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::busybox::archive;
 use crate::cluster::{Cluster, address};
-use crate::compose::Project;
+use crate::compose::projects::Project;
 use crate::node::{CommandOutput, Node};
 use crate::test_registry::{Registry, push_archive};
 

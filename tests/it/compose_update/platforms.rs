@@ -7,7 +7,7 @@ use super::{
     version,
 };
 use crate::busybox::{ARCHITECTURE as NATIVE, archive_for};
-use crate::compose::Project;
+use crate::compose::projects::Project;
 use crate::node::{Node, run_checked};
 use crate::test_registry::push_archive;
 

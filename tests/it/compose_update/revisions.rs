@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::busybox::{archive, busybox_archive};
 use crate::cluster::Cluster;
-use crate::compose_requests::requests_of;
+use crate::compose::requests::requests_of;
 use crate::node::{CommandOutput, Node, SKEP, run_checked};
 
 const QUICK: &str = "--monitor 1";

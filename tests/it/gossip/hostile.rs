@@ -11,8 +11,8 @@ use skep_os::clock::Clock;
 use super::{CLUSTER, GossipCluster, address, in_netns, keys, run_concurrently};
 use crate::budgets::rounds;
 use crate::cluster::Cluster;
-use crate::service::datagram_socket;
-use crate::trust::gossip_keys;
+use crate::security::trust::gossip_keys;
+use crate::services::lifecycle::datagram_socket;
 
 /// Timeout for a response to a peer that floods the others, even on a busy host.
 const TIMEOUT: Duration = Duration::from_secs(30);

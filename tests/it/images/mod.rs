@@ -3,12 +3,15 @@
 
 mod archive;
 mod certs;
+mod collection;
 mod commands;
 mod connect;
 mod crash;
 mod deploy;
 pub(crate) mod layouts;
+mod lists;
 mod load;
+mod loaded_platforms;
 mod malformed;
 mod mirror;
 mod mock_registry;
@@ -16,14 +19,21 @@ mod name_servers;
 mod partial;
 mod peers;
 mod platforms;
+mod private_registry;
+mod prune;
 mod pull;
+mod pull_progress;
 mod redirect;
 mod registry;
 mod registry_errors;
+mod registry_login;
 mod repair;
+mod service_image;
 mod slow;
+mod slow_registry;
 mod store;
 mod stored_copies;
+mod transfer;
 mod unpack;
 
 use std::collections::BTreeMap;

@@ -13,8 +13,8 @@ use super::mock_registry::{MockRegistry, MockResponse};
 use super::registry::Registry;
 use super::{TempDir, config, enter_network_of, enter_private_network, replace_file};
 use crate::cluster::Cluster;
-use crate::install::script;
 use crate::node::quoted_skep;
+use crate::upgrades::install::script;
 
 const RESOLV_CONF: &str = "nameserver 127.0.0.51\nnameserver 127.0.0.52\nnameserver 127.0.0.53\n\
                            search test\noptions timeout:30 edns0\n";

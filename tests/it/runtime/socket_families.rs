@@ -7,7 +7,7 @@ use nix::libc;
 use nix::unistd::Pid;
 
 use super::probe_isolation::{evaluate, seccomp_filter};
-use crate::compose::Project;
+use crate::compose::projects::Project;
 use crate::node::Node;
 
 /// The kernel's `AUDIT_ARCH_*` value for this machine.
