@@ -1,4 +1,7 @@
 //! The settings in the host's `/etc/resolv.conf`, with the defaults and limits of resolv.conf(5).
+//!
+//! The crate `resolv-conf` 0.7.6 drops a name server whose zone has a dot or a hyphen, such as
+//! `fe80::1%eth0.10` or `fe80::1%br-lan`. A node with only such a server would resolve nothing.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
