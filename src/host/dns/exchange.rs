@@ -5,12 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use async_io::{Async, Timer};
+use simple_dns::{Name, PacketFlag, TYPE};
 use skep_os::entropy;
 use smol::future::{or, yield_now};
 use smol::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::config::Config;
-use super::message::{self, FLAG_RECURSION_DESIRED, Reply};
+use super::message::{self, Reply};
 
 /// Shorter than a server's head start, so that one lost packet does not change who answers.
 const RESEND_INTERVAL: Duration = Duration::from_millis(700);
@@ -21,16 +22,20 @@ const DATAGRAM_BYTES_MAX: usize = 4_096;
 /// Returns no addresses if the server says that there are none. The caller sets the timeout.
 pub(super) async fn ask(
     server: SocketAddr,
-    name: &[u8],
-    kind: u16,
+    name: &Name<'_>,
+    kind: TYPE,
     config: &Config,
 ) -> io::Result<Vec<IpAddr>> {
     let id = u16::from_ne_bytes(entropy::bytes()?);
-    let query = message::encode_query(id, FLAG_RECURSION_DESIRED, name, kind);
+    let mut packet = message::new_query(id, name, kind);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    let query = message::encode(&packet)?;
     let mut reply = None;
     if !config.uses_tcp {
-        let sent = if config.uses_edns { message::with_edns(&query) } else { query.clone() };
-        reply = Some(over_udp(server, &sent, &query).await?);
+        if config.uses_edns {
+            packet = message::with_edns(packet);
+        }
+        reply = Some(over_udp(server, &message::encode(&packet)?, &query).await?);
     }
     if matches!(reply, None | Some(Reply::Truncated)) {
         reply = over_tcp(server, &query).await?;

@@ -1,31 +1,25 @@
-//! Encodes an address query and parses the address records of a response (RFC 1035, RFC 6762).
+//! Builds address queries and reads the addresses in their responses (RFC 1035, RFC 6762).
 
+use std::io;
 use std::net::IpAddr;
 
-/// Record types.
-pub(super) const A: u16 = 1;
-pub(super) const AAAA: u16 = 28;
-
-const CLASS_IN: u16 = 1;
-/// The top bit of a record's class is mDNS's cache-flush flag.
-const CLASS_MASK: u16 = 0x7fff;
-const FLAG_RESPONSE: u16 = 0x8000;
-const FLAG_AUTHORITATIVE: u16 = 0x0400;
-const FLAG_TRUNCATED: u16 = 0x0200;
-pub(super) const FLAG_RECURSION_DESIRED: u16 = 0x0100;
-const FLAG_RECURSION_AVAILABLE: u16 = 0x0080;
-const CODE_MASK: u16 = 0x000f;
-/// The response flag, the opcode and the response code.
-const FLAGS_CHECKED: u16 = 0xf80f;
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{
+    CLASS, Name, OPCODE, Packet, PacketFlag, ParsingOptions, Question, RCODE, ResourceRecord, TYPE,
+    header_buffer,
+};
 
 const HEADER_BYTES: usize = 12;
-const LABEL_BYTES_MAX: u8 = 63;
-/// Maximum length of an encoded name. A longer one is invalid.
-const NAME_BYTES_MAX: usize = 255;
-/// Maximum compression pointers in a name. More are invalid, which ends pointer loops.
-const POINTERS_MAX: usize = 16;
-/// Maximum address records read from a response. Further ones are ignored.
-const RECORDS_MAX: usize = 64;
+
+/// The datagram size that an EDNS query accepts. glibc advertises the same size.
+const EDNS_DATAGRAM_BYTES: u16 = 1_200;
+
+/// Maximum records read from a response. Further ones are ignored.
+const RECORDS_MAX: u16 = 64;
+
+/// Maximum compression pointers in a response. A response with more is invalid. The limit bounds
+/// the parser's memory, because each pointer can expand to a name of 127 labels.
+const POINTERS_MAX: usize = 1_024;
 
 /// A name server's response.
 #[derive(Debug)]
@@ -41,125 +35,110 @@ pub enum Reply {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     pub(super) id: u16,
-    /// The address records of all sections, with their names as [`encode_name`] returns them.
-    pub(super) addresses: Vec<(Vec<u8>, IpAddr)>,
+    /// The address records of all sections, with their names.
+    pub(super) addresses: Vec<(Name<'static>, IpAddr)>,
 }
 
-/// Encodes a name in lower case. `None` if a label is empty or a length limit is exceeded.
-pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
-    let mut encoded = Vec::new();
-    for label in name.trim_suffix('.').split('.') {
-        let length = u8::try_from(label.len()).ok();
-        encoded.push(length.filter(|length| (1..=LABEL_BYTES_MAX).contains(length))?);
-        encoded.extend(label.bytes().map(|byte| byte.to_ascii_lowercase()));
-    }
-    encoded.push(0);
-    (encoded.len() <= NAME_BYTES_MAX).then_some(encoded)
-}
-
-/// Encodes a query with one question. `name` comes from [`encode_name`].
-pub(super) fn encode_query(id: u16, flags: u16, name: &[u8], kind: u16) -> Vec<u8> {
-    let header = [id, flags, 1, 0, 0, 0].map(u16::to_be_bytes);
-    [header.as_flattened(), name, &kind.to_be_bytes(), &CLASS_IN.to_be_bytes()].concat()
-}
-
-/// Adds an OPT record to a query, which accepts a datagram of 1,200 bytes, as glibc's does.
-pub(super) fn with_edns(query: &[u8]) -> Vec<u8> {
-    let [high, low] = 1_200_u16.to_be_bytes();
-    let mut packet = [query, &[0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]].concat();
-    packet[HEADER_BYTES - 1] = 1;
-    packet
-}
-
-/// Parses any bytes. `None` unless they are a well-formed, successful response.
-#[must_use]
-pub fn parse_response(packet: &[u8]) -> Option<Response> {
-    let number = |at| read_u16(packet, at);
-    if number(2)? & FLAGS_CHECKED != FLAG_RESPONSE {
+/// Converts a host name to lower case and splits it into labels. Returns `None` if a label is empty
+/// or a length limit is exceeded.
+pub(super) fn parse_name(name: &str) -> Option<Name<'static>> {
+    let name = name.trim_suffix('.').to_ascii_lowercase();
+    // `Name::new` reads the syntax of zone files: it skips empty labels and interprets backslashes.
+    if name.split('.').any(str::is_empty) {
         return None;
     }
-    let count = u32::from(number(6)?) + u32::from(number(8)?) + u32::from(number(10)?);
-    Some(Response { id: number(0)?, addresses: read_addresses(packet, count)? })
+    let escaped = name.replace('\\', r"\\");
+    Name::new(&escaped).ok().map(Name::into_owned)
 }
 
-/// Parses any bytes. `None` unless they respond to `query`. Every address in the answer section
-/// counts, because the server has followed any CNAME records.
+/// Builds a query with one question and no flags.
+pub(super) fn new_query<'a>(id: u16, name: &Name<'a>, kind: TYPE) -> Packet<'a> {
+    let mut query = Packet::new_query(id);
+    query.questions.push(Question::new(name.clone(), kind.into(), CLASS::IN.into(), false));
+    query
+}
+
+/// Adds an EDNS OPT record to a query.
+pub(super) fn with_edns(mut query: Packet<'_>) -> Packet<'_> {
+    let udp_packet_size = EDNS_DATAGRAM_BYTES;
+    *query.opt_mut() = Some(OPT { udp_packet_size, version: 0, flags: 0, opt_codes: Vec::new() });
+    query
+}
+
+pub(super) fn encode(query: &Packet<'_>) -> io::Result<Vec<u8>> {
+    query.build_bytes_vec().map_err(io::Error::other)
+}
+
+/// Parses any bytes. `None` unless they are a well-formed, successful mDNS response.
+#[must_use]
+pub fn parse_response(packet: &[u8]) -> Option<Response> {
+    let options = ParsingOptions::new().mdns(true).with_budget(POINTERS_MAX);
+    let response = Packet::parse_with(packet, options).ok()?;
+    let is_success = response.has_flags(PacketFlag::RESPONSE)
+        && response.opcode() == OPCODE::StandardQuery
+        && response.rcode() == RCODE::NoError;
+    if !is_success {
+        return None;
+    }
+    let addresses = [&response.answers, &response.name_servers, &response.additional_records]
+        .into_iter()
+        .flatten()
+        .filter_map(|record| address_of(record).map(|ip| (record.name.clone().into_owned(), ip)))
+        .take(RECORDS_MAX.into())
+        .collect();
+    Some(Response { id: response.id(), addresses })
+}
+
+/// Parses any bytes. `None` unless they respond to `query`, which has no OPT record. Every address
+/// in the answer section counts, because the server has followed any CNAME records.
+///
+/// The header is read before the records, because a truncated response may end within a record.
 pub fn parse_reply(packet: &[u8], query: &[u8]) -> Option<Reply> {
-    let (flags, answers) = (read_u16(packet, 2)?, read_u16(packet, 6)?);
+    let has_flag = |flag| header_buffer::has_flags(packet, flag).unwrap_or(false);
     let question = packet.get(HEADER_BYTES..query.len())?;
     let is_match =
         packet[..2] == query[..2] && question.eq_ignore_ascii_case(&query[HEADER_BYTES..]);
-    if !is_match || flags & FLAG_RESPONSE == 0 {
+    if !is_match || !has_flag(PacketFlag::RESPONSE) {
         return None;
     }
-    let is_referral = answers == 0 && flags & (FLAG_AUTHORITATIVE | FLAG_RECURSION_AVAILABLE) == 0;
-    Some(match flags & CODE_MASK {
-        _ if flags & FLAG_TRUNCATED != 0 => Reply::Truncated,
-        0 if is_referral => Reply::Failed("recursion is not available"),
-        0 => match read_addresses(packet, answers.into()) {
-            Some(found) => Reply::Addresses(found.into_iter().map(|(_, ip)| ip).collect()),
-            None => Reply::Failed("invalid response"),
+    if has_flag(PacketFlag::TRUNCATION) {
+        return Some(Reply::Truncated);
+    }
+    let answers = header_buffer::answers(packet).ok()?;
+    let is_referral = answers == 0
+        && !has_flag(PacketFlag::AUTHORITATIVE_ANSWER)
+        && !has_flag(PacketFlag::RECURSION_AVAILABLE);
+    Some(match header_buffer::rcode(packet).ok()? {
+        RCODE::NoError if is_referral => Reply::Failed("recursion is not available"),
+        RCODE::NoError => match read_answers(packet, answers.min(RECORDS_MAX)) {
+            Ok(found) => Reply::Addresses(found),
+            Err(_) => Reply::Failed("invalid response"),
         },
-        2 => Reply::Failed("SERVFAIL"),
-        3 => Reply::Addresses(Vec::new()),
-        5 => Reply::Failed("REFUSED"),
+        RCODE::ServerFailure => Reply::Failed("SERVFAIL"),
+        RCODE::NameError => Reply::Addresses(Vec::new()),
+        RCODE::Refused => Reply::Failed("REFUSED"),
         _ => Reply::Failed("unexpected response code"),
     })
 }
 
-/// The addresses among the first `count` records, with their names.
-fn read_addresses(packet: &[u8], count: u32) -> Option<Vec<(Vec<u8>, IpAddr)>> {
-    let number = |at| read_u16(packet, at);
-    let mut at = HEADER_BYTES;
-    for _question in 0..number(4)? {
-        at = read_name(packet, at)?.1 + 4;
-    }
-    let mut addresses = Vec::new();
-    for _record in 0..count {
-        // After the name: type 2, class 2, TTL 4, data length 2, data.
-        let (name, fields) = read_name(packet, at)?;
-        at = fields + 10 + usize::from(number(fields + 8)?);
-        let data = packet.get(fields + 10..at)?;
-        let ip = match (number(fields)?, number(fields + 2)? & CLASS_MASK) {
-            (A, CLASS_IN) => IpAddr::from(<[u8; 4]>::try_from(data).ok()?),
-            (AAAA, CLASS_IN) => IpAddr::from(<[u8; 16]>::try_from(data).ok()?),
-            _ => continue,
-        };
-        if addresses.len() < RECORDS_MAX {
-            addresses.push((name, ip.to_canonical()));
-        }
-    }
-    Some(addresses)
+/// Returns the addresses in the first `count` answers. `packet` must have a complete header.
+fn read_answers(packet: &[u8], count: u16) -> simple_dns::Result<Vec<IpAddr>> {
+    let mut packet = packet.to_vec();
+    // The caller has read the flags. The parser would reject a reserved one.
+    packet[2..4].fill(0);
+    // The header ends with the record counts of the three sections. Lowering them makes the parser
+    // skip the records that a lookup does not need, so a defect in those does not fail the lookup.
+    packet[6..HEADER_BYTES].copy_from_slice([count, 0, 0].map(u16::to_be_bytes).as_flattened());
+    let response = Packet::parse_with(&packet, ParsingOptions::new().with_budget(POINTERS_MAX))?;
+    Ok(response.answers.iter().filter_map(address_of).collect())
 }
 
-fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?))
-}
-
-/// Returns the name at `at`, uncompressed and in lower case, and the offset after it.
-fn read_name(packet: &[u8], mut at: usize) -> Option<(Vec<u8>, usize)> {
-    let (mut name, mut end, mut pointers) = (Vec::new(), None, 0);
-    while name.len() < NAME_BYTES_MAX && pointers <= POINTERS_MAX {
-        match *packet.get(at)? {
-            0 => {
-                name.push(0);
-                return Some((name, end.unwrap_or(at + 1)));
-            }
-            length @ 1..=LABEL_BYTES_MAX => {
-                // The length byte is below `A`, so the conversion does not change it.
-                let label = packet.get(at..=at + usize::from(length))?;
-                name.extend(label.iter().map(u8::to_ascii_lowercase));
-                at += label.len();
-            }
-            high @ 0xc0.. => {
-                end = end.or(Some(at + 2));
-                at = usize::from(u16::from_be_bytes([high & 0x3f, *packet.get(at + 1)?]));
-                pointers += 1;
-            }
-            _ => return None,
-        }
+fn address_of(record: &ResourceRecord<'_>) -> Option<IpAddr> {
+    match (record.class, &record.rdata) {
+        (CLASS::IN, RData::A(data)) => Some(IpAddr::V4(data.address.into())),
+        (CLASS::IN, RData::AAAA(data)) => Some(IpAddr::V6(data.address.into()).to_canonical()),
+        _ => None,
     }
-    None
 }
 
 #[cfg(test)]
@@ -175,15 +154,15 @@ mod tests {
 
     #[test]
     fn an_edns_query_has_one_additional_record() {
-        let query = encode_query(1, 0, b"\x01a\0", A);
+        let query = new_query(1, &parse_name("a").unwrap(), TYPE::A);
         let expected =
             b"\0\x01\0\0\0\x01\0\0\0\0\0\x01\x01a\0\0\x01\0\x01\0\0\x29\x04\xb0\0\0\0\0\0\0";
-        assert_eq!(with_edns(&query), expected);
+        assert_eq!(encode(&with_edns(query)).unwrap(), expected);
     }
 
     #[test]
     fn parses_addresses_with_compressed_names() {
-        let record = |name, ip: &str| (encode_name(name).unwrap(), ip.parse().unwrap());
+        let record = |name, ip: &str| (parse_name(name).unwrap(), ip.parse().unwrap());
         let addresses = vec![record("PI1.local.", "10.9.0.1"), record("nas.local", "fd00::7")];
         assert_eq!(parse_response(RESPONSE), Some(Response { id: 0x1234, addresses }));
     }
@@ -207,17 +186,63 @@ mod tests {
             let mut packet = RESPONSE.to_vec();
             packet[at] = byte;
             let addresses = parse_response(&packet).map(|it| it.addresses).unwrap_or_default();
-            assert!(addresses.iter().all(|(name, _)| name.len() <= NAME_BYTES_MAX));
+            for (name, _) in addresses {
+                let encoded_bytes = name.as_bytes().map(|label| 1 + label.len()).sum::<usize>() + 1;
+                assert!(encoded_bytes <= 255);
+            }
         }
     }
 
     #[test]
     fn encodes_only_valid_names() {
-        let query = encode_query(0x1234, 0, &encode_name("Pi1.local").unwrap(), A);
+        let query = encode(&new_query(0x1234, &parse_name("Pi1.local").unwrap(), TYPE::A)).unwrap();
         assert_eq!(query, b"\x12\x34\0\0\0\x01\0\0\0\0\0\0\x03pi1\x05local\0\0\x01\0\x01");
         let (long_label, long_name) = ("a".repeat(64) + ".local", "a.".repeat(125) + "local");
         for name in [".local", "a..local", &long_label, &long_name] {
-            assert_eq!(encode_name(name), None, "{name}");
+            assert_eq!(parse_name(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_backslash_in_a_name_is_not_an_escape() {
+        let name = parse_name(r"a\.b\065").unwrap();
+        assert_eq!(name.as_bytes().collect::<Vec<_>>(), [&br"a\"[..], br"b\065"]);
+    }
+
+    /// A query for `a`, and a response with this many A records. Each has one compression pointer.
+    fn query_and_response(answers: u16) -> (Vec<u8>, Vec<u8>) {
+        let query = encode(&new_query(1, &parse_name("a").unwrap(), TYPE::A)).unwrap();
+        let record = b"\xc0\x0c\0\x01\0\x01\0\0\0\x0a\0\x04\x0a\x09\0\x01";
+        let mut response = [query.clone(), record.repeat(answers.into())].concat();
+        response[2] = 0x84;
+        response[6..8].copy_from_slice(&answers.to_be_bytes());
+        (query, response)
+    }
+
+    #[test]
+    fn a_reply_is_read_only_as_far_as_its_first_answers() {
+        for (answers, expected) in [(1, 1), (4_000, RECORDS_MAX.into())] {
+            let (query, mut response) = query_and_response(answers);
+            // The header announces authority and additional records that do not follow.
+            response[8..HEADER_BYTES].fill(0xff);
+            let reply = parse_reply(&response, &query);
+            let Some(Reply::Addresses(found)) = reply else { panic!("{reply:?}") };
+            assert_eq!(found.len(), expected);
+        }
+    }
+
+    #[test]
+    fn the_z_flag_of_a_reply_is_ignored() {
+        let (query, mut response) = query_and_response(1);
+        response[3] |= 0x40;
+        assert!(matches!(parse_reply(&response, &query), Some(Reply::Addresses(_))));
+    }
+
+    #[test]
+    fn compression_pointers_are_limited_per_response() {
+        let limit = u16::try_from(POINTERS_MAX).unwrap();
+        let response = parse_response(&query_and_response(limit).1).unwrap();
+        assert_eq!(response.addresses.len(), usize::from(RECORDS_MAX));
+        assert_eq!(parse_response(&query_and_response(limit + 1).1), None);
     }
 }

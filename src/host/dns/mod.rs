@@ -26,10 +26,10 @@ pub(crate) fn lookup(host: &str, timeout: Duration) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
-    let encoded = message::encode_name(host)
+    let name = message::parse_name(host)
         .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "it is not a valid host name"))?;
     if mdns::is_local_name(host) {
-        mdns::lookup(host, encoded, timeout)
+        mdns::lookup(host, name, timeout)
     } else {
         lookup_without_mdns(host, timeout)
     }

@@ -11,11 +11,12 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use async_io::Timer;
+use simple_dns::{Name, TYPE};
 use smol::LocalExecutor;
 use smol::future::or;
 
 use super::config::Config;
-use super::message::{A, AAAA, encode_name};
+use super::message::parse_name;
 use super::{exchange, order};
 
 /// How long a server is asked alone, during the first half of the lookup's time.
@@ -39,7 +40,7 @@ pub(super) fn lookup(config: &Config, name: &str, timeout: Duration) -> io::Resu
     let start = Instant::now();
     let lookup = Lookup { config, halfway: start + timeout / 2, deadline: start + timeout };
     let mut failure = None;
-    for name in config.candidates(name).iter().filter_map(|it| encode_name(it)) {
+    for name in config.candidates(name).iter().filter_map(|it| parse_name(it)) {
         match lookup.ask_both_families(&name) {
             Ok(found) if found.is_empty() => {}
             Ok(found) => return Ok(found),
@@ -58,9 +59,10 @@ pub(super) fn lookup(config: &Config, name: &str, timeout: Duration) -> io::Resu
 }
 
 impl Lookup<'_> {
-    fn ask_both_families(&self, name: &[u8]) -> Answer {
+    fn ask_both_families(&self, name: &Name<'_>) -> Answer {
         let executor = LocalExecutor::new();
-        let [v4, v6] = [A, AAAA].map(|kind| executor.spawn(self.ask_with_retries(name, kind)));
+        let [v4, v6] =
+            [TYPE::A, TYPE::AAAA].map(|kind| executor.spawn(self.ask_with_retries(name, kind)));
         let (v4, v6) = async_io::block_on(executor.run(async {
             let v4 = v4.await;
             if v4.iter().flatten().any(|ip| order::source_for(*ip).is_some()) {
@@ -73,7 +75,7 @@ impl Lookup<'_> {
     }
 
     /// Does not retry after a timeout, during which the query has been sent repeatedly.
-    async fn ask_with_retries(&self, name: &[u8], kind: u16) -> Answer {
+    async fn ask_with_retries(&self, name: &Name<'_>, kind: TYPE) -> Answer {
         let (end, mut attempts) = (self.server_deadline(), 0);
         loop {
             let answer = self.ask_in_order(&self.config.servers, name, kind).await;
@@ -84,7 +86,7 @@ impl Lookup<'_> {
         }
     }
 
-    async fn ask_in_order(&self, servers: &[SocketAddr], name: &[u8], kind: u16) -> Answer {
+    async fn ask_in_order(&self, servers: &[SocketAddr], name: &Name<'_>, kind: TYPE) -> Answer {
         let mut first = pin!(self.ask(servers[0], name, kind));
         if servers.len() == 1 {
             return first.await;
@@ -103,7 +105,7 @@ impl Lookup<'_> {
         }
     }
 
-    async fn ask(&self, server: SocketAddr, name: &[u8], kind: u16) -> Answer {
+    async fn ask(&self, server: SocketAddr, name: &Name<'_>, kind: TYPE) -> Answer {
         let exchange = exchange::ask(server, name, kind, self.config);
         let result = until(self.server_deadline(), exchange).await;
         let result = result.unwrap_or_else(|| Err(ErrorKind::TimedOut.into()));

@@ -14,6 +14,8 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use simple_dns::Name;
+
 use self::query::Query;
 use crate::net::address::is_global;
 
@@ -67,17 +69,17 @@ pub fn resolve_advertise_address(address: &str) -> Result<String, String> {
 /// Returns at least one address of a `.local` name. Blocks for the duration of the mDNS queries, or
 /// for `dns_timeout` if that is longer and the unicast lookup has not finished.
 pub(super) fn lookup(
-    name: &str,
-    encoded: Vec<u8>,
+    host: &str,
+    name: Name<'static>,
     dns_timeout: Duration,
 ) -> io::Result<Vec<IpAddr>> {
     let dns_timeout = dns_timeout.max(UNICAST_TIMEOUT_MIN);
     let deadline = Instant::now() + dns_timeout;
-    let mut unicast = UnicastLookup::start(name, dns_timeout)?;
+    let mut unicast = UnicastLookup::start(host, dns_timeout)?;
     if let Some(found) = unicast.wait(UNICAST_HEAD_START) {
         return Ok(found);
     }
-    let query = Query::open(encoded)?;
+    let query = Query::open(name)?;
     let (mut found, mut unusable) = (Vec::new(), None);
     for _query in (0..QUERIES_MAX).take_while(|_| !query.interfaces.is_empty()) {
         query.send();

@@ -9,10 +9,11 @@ use std::os::fd::AsFd;
 
 use nix::net::if_::if_nametoindex;
 use nix::poll::{PollFd, PollFlags};
+use simple_dns::{Name, TYPE};
 use skep_os::entropy;
 use skep_os::poll;
 
-use crate::dns::message::{self, A, AAAA};
+use crate::dns::message;
 use crate::net::address;
 
 const PORT: u16 = 5353;
@@ -29,7 +30,7 @@ const RECEIVE_TIMEOUT_MS: u8 = 50;
 /// A query in progress.
 pub(super) struct Query {
     id: u16,
-    name: Vec<u8>,
+    name: Name<'static>,
     /// Each socket with the multicast address that it sends to.
     sockets: Vec<(UdpSocket, SocketAddr)>,
     /// The names of the interfaces that have a socket.
@@ -37,8 +38,8 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Opens the sockets. `name` comes from [`message::encode_name`].
-    pub(super) fn open(name: Vec<u8>) -> io::Result<Self> {
+    /// Opens the sockets.
+    pub(super) fn open(name: Name<'static>) -> io::Result<Self> {
         let id = u16::from_ne_bytes(entropy::bytes()?);
         let mut query = Self { id, name, sockets: Vec::new(), interfaces: Vec::new() };
         let mut opened = Vec::new();
@@ -64,9 +65,9 @@ impl Query {
     /// Sends the question on every socket. It asks for addresses of the socket's IP version.
     pub(super) fn send(&self) {
         for (socket, group) in &self.sockets {
-            let kind = if group.is_ipv4() { A } else { AAAA };
-            let result =
-                socket.send_to(&message::encode_query(self.id, 0, &self.name, kind), group);
+            let kind = if group.is_ipv4() { TYPE::A } else { TYPE::AAAA };
+            let query = message::new_query(self.id, &self.name, kind);
+            let result = message::encode(&query).and_then(|bytes| socket.send_to(&bytes, group));
             log_err!(debug, result, "cannot send an mDNS query to {group}");
         }
     }
@@ -120,7 +121,7 @@ mod tests {
             \x03pi1\x05local\0\0\x01\0\x01\0\0\0\x0a\0\x04\xac\x11\0\x01\
             \xc0\x0c\0\x01\0\x01\0\0\0\x0a\0\x04\x0a\x09\0\x01";
         let addresses = |id, name, port| {
-            let name = message::encode_name(name).unwrap();
+            let name = message::parse_name(name).unwrap();
             let query = Query { id, name, sockets: Vec::new(), interfaces: Vec::new() };
             query.addresses_in(packet, ([10, 9, 0, 1], port).into())
         };
