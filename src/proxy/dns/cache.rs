@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use simple_dns::RCODE;
 use skep_base::id::TaskId;
 
-use super::message;
+use super::message::forwarded;
 
 const ENTRIES_MAX: usize = 256;
 
@@ -51,20 +52,21 @@ impl Cache {
         let entry = self.entries.get(key).filter(|entry| entry.expires_at > now)?;
         let mut response = entry.response.clone();
         let seconds = (now - entry.cached_at) / SECOND_US;
-        message::reduce_ttls(&mut response, u32::try_from(seconds).unwrap_or(u32::MAX));
+        forwarded::reduce_ttls(&mut response, u32::try_from(seconds).unwrap_or(u32::MAX));
         response.get_mut(..2)?.copy_from_slice(&id.to_be_bytes());
         Some(response)
     }
 
     /// Caches a response for its TTL.
     pub(super) fn put(&mut self, key: &QueryKey, response: &[u8], now: u64) {
-        let ttl_max = match message::rcode(response) {
-            0 if message::has_answer(response) => TTL_S_MAX,
-            0 | message::NXDOMAIN => NEGATIVE_TTL_S_MAX,
+        let ttl_max = match forwarded::rcode(response) {
+            RCODE::NoError if forwarded::has_answer(response) => TTL_S_MAX,
+            RCODE::NoError | RCODE::NameError => NEGATIVE_TTL_S_MAX,
             _ => return,
         };
-        let seconds = message::min_ttl(response).unwrap_or(0).min(ttl_max);
-        if seconds == 0 || response.len() > RESPONSE_BYTES_MAX || message::is_truncated(response) {
+        let seconds = forwarded::min_ttl(response).unwrap_or(0).min(ttl_max);
+        if seconds == 0 || response.len() > RESPONSE_BYTES_MAX || forwarded::is_truncated(response)
+        {
             return;
         }
         if self.entries.len() >= ENTRIES_MAX && !self.entries.contains_key(key) {

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::net::Ipv4Addr;
 
-use super::message::{self, Answer, Parsed};
+use super::message::{self, Answer, Parsed, forwarded};
 
 /// Treats the bytes as a task's query, and as an upstream server's response.
 pub fn dns(packet: &[u8]) {
@@ -13,12 +13,16 @@ pub fn dns(packet: &[u8]) {
         for answer in [addresses, Answer::Pointer("web.back".to_owned()), Answer::NoData] {
             let response = query.response(&answer, 5, query.udp_size_max());
             assert!(response.len() <= query.udp_size_max());
-            assert!(message::is_response_to(&response, query.id, &packet[2..]));
+            assert!(forwarded::is_response_to(&response, query.id, &packet[2..]));
         }
     }
-    black_box((message::rcode(packet), message::has_answer(packet), message::is_truncated(packet)));
-    black_box(message::is_response_to(packet, 1, packet.get(2..).unwrap_or_default()));
-    if message::min_ttl(packet).is_some() {
-        message::reduce_ttls(&mut packet.to_vec(), 7);
+    black_box((
+        forwarded::rcode(packet),
+        forwarded::has_answer(packet),
+        forwarded::is_truncated(packet),
+    ));
+    black_box(forwarded::is_response_to(packet, 1, packet.get(2..).unwrap_or_default()));
+    if forwarded::min_ttl(packet).is_some() {
+        forwarded::reduce_ttls(&mut packet.to_vec(), 7);
     }
 }

@@ -21,6 +21,8 @@ use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
+use simple_dns::RCODE;
+
 use self::cache::{Cache, QueryKey};
 use self::connections::Connection;
 use self::message::{Answer, Parsed, Query};
@@ -73,7 +75,7 @@ enum Client {
 }
 
 impl Client {
-    fn response_bytes_max(self, query: &Query<'_>) -> usize {
+    fn response_bytes_max(self, query: &Query) -> usize {
         match self {
             Self::Udp { .. } => query.udp_size_max(),
             Self::Tcp(_) => usize::from(u16::MAX),
@@ -153,7 +155,7 @@ impl Dns {
             Parsed::Invalid(response) => return self.respond(cx, client, &response),
             Parsed::Query(query) => query,
         };
-        match self.names.resolve(&cx.routes, task, &query.name, query.kind) {
+        match self.names.resolve(&cx.routes, task, &query.name, query.question.qtype) {
             None => match (client, names::cluster_server(&cx.routes, task)) {
                 (Client::Udp { from, .. }, Some(server)) => {
                     self.relayed.push((from, server, packet.to_vec()))
@@ -184,8 +186,8 @@ impl Dns {
         }
     }
 
-    fn respond_servfail(&mut self, cx: &mut Context, client: Client, query: &Query<'_>) {
-        let failure = Answer::Error(message::SERVFAIL);
+    fn respond_servfail(&mut self, cx: &mut Context, client: Client, query: &Query) {
+        let failure = Answer::Error(RCODE::ServerFailure);
         self.respond(cx, client, &query.response(&failure, 0, query.udp_size_max()));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use simple_dns::QTYPE;
 use skep_base::id::{NetworkId, TaskId};
 use skep_model::protocol::route::{
     DNS_SERVERS_PREFIX, ISOLATED_TASKS_NAME, NETWORK_NAME_PREFIX, OverlayKey, OverlayRoute,
@@ -26,7 +27,7 @@ impl Names {
         routes: &Routes,
         client: Ipv4Addr,
         name: &str,
-        kind: u16,
+        kind: QTYPE,
     ) -> Option<Answer> {
         if name.is_empty() {
             return None;
@@ -188,7 +189,7 @@ mod tests {
         };
         let pointer = |name: &str| Some(Answer::Pointer(name.to_owned()));
         let (both, front, remote) = (ip(FRONT, 10), ip(FRONT, 11), ip(BACK, 12));
-        let aaaa = 28;
+        let aaaa = QTYPE::TYPE(simple_dns::TYPE::AAAA);
         for (client, name, kind, expected) in [
             (front, "web", A, on(FRONT, &[2])),
             (front, "web", ANY, on(FRONT, &[2])),
@@ -218,7 +219,7 @@ mod tests {
             assert_eq!(
                 names.resolve(&routes, client, name, kind),
                 expected,
-                "{client} {name} {kind}"
+                "{client} {name} {kind:?}"
             );
         }
         assert!(is_isolated(&routes, front) && !is_isolated(&routes, both));

@@ -12,11 +12,12 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, recv, send};
+use simple_dns::RCODE;
 use skep_os::entropy;
 
 use super::cache::QueryKey;
 use super::connections::{LENGTH_BYTES, first_message};
-use super::message::{self, Parsed, Query};
+use super::message::{self, Parsed, Query, forwarded};
 use super::{Client, Dns, isolated, names};
 use crate::context::Context;
 use crate::net::socket;
@@ -94,7 +95,7 @@ impl Dns {
         cx: &mut Context,
         client: Client,
         task: Ipv4Addr,
-        query: &Query<'_>,
+        query: &Query,
         packet: &[u8],
     ) {
         let mut servers = names::custom_servers(&cx.routes, task);
@@ -202,14 +203,14 @@ impl Dns {
             } else {
                 buffer[..count].to_vec()
             };
-            if !message::is_response_to(&response, query.id, &query.content.query) {
+            if !forwarded::is_response_to(&response, query.id, &query.content.query) {
                 if query.uses_tcp {
                     return self.try_next_server(cx, key);
                 }
                 // The real response may still follow.
                 continue;
             }
-            if matches!(message::rcode(&response), 0 | message::NXDOMAIN) {
+            if matches!(forwarded::rcode(&response), RCODE::NoError | RCODE::NameError) {
                 self.servers.record_response(&query.content.servers, query.server, cx.now);
             } else if query.tries < TRIES_MAX {
                 return self.try_next_server(cx, key);

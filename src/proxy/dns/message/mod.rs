@@ -1,52 +1,50 @@
-//! Minimal DNS message parsing and encoding (RFC 1035, 6891) for a resolver that answers address
-//! queries and forwards the rest.
+//! The DNS messages (RFC 1035, 6891) of a resolver that answers address queries and forwards the
+//! rest.
 //!
-//! Forwarded messages stay raw bytes. The parser never follows compression pointers, so its cost is
-//! linear in the message length.
-//!
-//! The `simple-dns` crate does not fit: it rejects query types that it does not know, which must be
-//! forwarded, and it can only change a TTL by decoding and re-encoding the whole response.
+//! `simple-dns` parses the queries of tasks and encodes the resolver's own responses. Forwarded
+//! responses stay raw bytes, and [`forwarded`] reads them.
+
+pub(super) mod forwarded;
+#[cfg(test)]
+mod tests;
 
 use std::net::Ipv4Addr;
 
+use simple_dns::rdata::{OPT, RData};
+use simple_dns::{
+    CLASS, Label, Name, OPCODE, Packet, PacketFlag, ParsingOptions, QTYPE, Question, RCODE,
+    ResourceRecord, TYPE, header_buffer,
+};
+
 const HEADER_BYTES: usize = 12;
 
-/// Size of a generated record without its data.
+/// The reserved Z flag, in the fourth byte of the header.
+const Z_FLAG: u8 = 0x40;
+
+/// Size of a generated record without its data. Its name is a pointer to the question.
 const RECORD_BYTES: usize = 12;
 
 /// UDP size limit for clients without EDNS (RFC 1035, section 4.2.1).
-const PLAIN_BYTES_MAX: usize = 512;
+const PLAIN_BYTES_MAX: u16 = 512;
 
 /// Maximum UDP payload. It fits in one packet on every link.
-pub(super) const DATAGRAM_BYTES_MAX: usize = 1_232;
+const DATAGRAM_BYTES_MAX: u16 = 1_232;
 
-/// Maximum encoded name length, including length bytes.
-const NAME_BYTES_MAX: usize = 255;
+const LABEL_BYTES_MAX: usize = 63;
 
-const FLAG_RESPONSE: u16 = 0x8000;
-const OPCODE_MASK: u16 = 0x7800;
-const FLAG_TRUNCATED: u16 = 0x0200;
-const FLAG_RECURSION_DESIRED: u16 = 0x0100;
-const FLAG_RECURSION_AVAILABLE: u16 = 0x0080;
+/// Maximum compression pointers in a query. A query with more is invalid. The limit bounds the
+/// parser's memory, because each pointer can expand to a name of 127 labels.
+const POINTERS_MAX: usize = 64;
 
-/// Record types.
-pub(super) const A: u16 = 1;
-pub(super) const PTR: u16 = 12;
-const OPT: u16 = 41;
-pub(super) const ANY: u16 = 255;
-const CLASS_IN: u16 = 1;
-
-/// Response codes.
-pub(super) const FORMERR: u16 = 1;
-pub(super) const SERVFAIL: u16 = 2;
-pub(super) const NXDOMAIN: u16 = 3;
-const NOTIMP: u16 = 4;
-const BADVERS: u16 = 16;
+/// The query types that the resolver answers with records.
+pub(super) const A: QTYPE = QTYPE::TYPE(TYPE::A);
+pub(super) const PTR: QTYPE = QTYPE::TYPE(TYPE::PTR);
+pub(super) const ANY: QTYPE = QTYPE::ANY;
 
 /// A parsed client message.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Parsed<'a> {
-    Query(Query<'a>),
+#[derive(Debug)]
+pub(super) enum Parsed {
+    Query(Query),
     /// An invalid or unsupported query, with the error response.
     Invalid(Vec<u8>),
     /// A message to ignore.
@@ -54,17 +52,16 @@ pub(super) enum Parsed<'a> {
 }
 
 /// A DNS query.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Query<'a> {
+#[derive(Debug)]
+pub(super) struct Query {
     pub(super) id: u16,
-    flags: u16,
+    wants_recursion: bool,
     /// Lower case, without the trailing dot. Empty if it cannot be a cluster name.
     pub(super) name: String,
-    pub(super) kind: u16,
-    /// The raw question section.
-    question: &'a [u8],
+    /// The question as the client spelled it.
+    pub(super) question: Question<'static>,
     /// The client's EDNS UDP payload size.
-    edns_size: Option<usize>,
+    edns_size: Option<u16>,
 }
 
 /// The result of a lookup.
@@ -75,251 +72,137 @@ pub(super) enum Answer {
     /// The name exists but has no record of this type.
     NoData,
     /// An error response code.
-    Error(u16),
+    Error(RCODE),
 }
 
 /// Parses a client's message.
-pub(super) fn parse(packet: &[u8]) -> Parsed<'_> {
-    let (Some(id), Some(flags)) = (read_u16(packet, 0), read_u16(packet, 2)) else {
+pub(super) fn parse(packet: &[u8]) -> Parsed {
+    let (Ok(id), Ok(opcode)) = (header_buffer::id(packet), header_buffer::opcode(packet)) else {
         return Parsed::Ignored;
     };
-    if packet.len() < HEADER_BYTES || flags & FLAG_RESPONSE != 0 {
+    if has_flag(packet, PacketFlag::RESPONSE) {
         return Parsed::Ignored;
     }
+    let wants_recursion = has_flag(packet, PacketFlag::RECURSION_DESIRED);
     let invalid = |code| {
-        let question: &[u8] = &[];
-        let query = Query { id, flags, name: String::new(), kind: 0, question, edns_size: None };
-        Parsed::Invalid(query.response(&Answer::Error(code), 0, PLAIN_BYTES_MAX))
+        let mut response = new_response(id, wants_recursion, code);
+        *response.opcode_mut() = opcode;
+        Parsed::Invalid(encode(&response))
     };
-    if flags & OPCODE_MASK != 0 {
-        return invalid(NOTIMP);
+    if opcode != OPCODE::StandardQuery {
+        return invalid(RCODE::NotImplemented);
     }
-    let Some(end) = name_end(packet, HEADER_BYTES).filter(|_| read_u16(packet, 4) == Some(1))
-    else {
-        return invalid(FORMERR);
+    // The resolver ignores the Z flag, but `simple-dns` rejects a message that has it.
+    let mut packet = packet.to_vec();
+    packet[3] &= !Z_FLAG;
+    let options = ParsingOptions::new().with_budget(POINTERS_MAX);
+    let Ok(parsed) = Packet::parse_with(&packet, options) else {
+        return invalid(RCODE::FormatError);
     };
-    let (Some(kind), Some(class)) = (read_u16(packet, end), read_u16(packet, end + 2)) else {
-        return invalid(FORMERR);
-    };
-    let Some(name) = decode_name(&packet[HEADER_BYTES..end]) else { return invalid(FORMERR) };
-    let mut query = Query {
+    let [question] = &parsed.questions[..] else { return invalid(RCODE::FormatError) };
+    // A compressed question could point at the id, which changes when the query is forwarded.
+    if forwarded::name_end(&packet, HEADER_BYTES)
+        != Some(HEADER_BYTES + name_bytes(&question.qname))
+    {
+        return invalid(RCODE::FormatError);
+    }
+    let query = Query {
         id,
-        flags,
-        name: if class == CLASS_IN { name } else { String::new() },
-        kind,
-        question: &packet[HEADER_BYTES..end + 4],
-        edns_size: None,
+        wants_recursion,
+        name: cluster_name(question),
+        question: question.clone().into_owned(),
+        edns_size: parsed.opt().map(|opt| opt.udp_packet_size),
     };
-    for record in records(packet) {
-        match record {
-            None => return invalid(FORMERR),
-            Some(Record { kind: OPT, .. }) if query.edns_size.is_some() => return invalid(FORMERR),
-            Some(Record { kind: OPT, class, ttl, .. }) => {
-                query.edns_size = Some(usize::from(class).max(PLAIN_BYTES_MAX));
-                if ttl >> 16 & 0xff != 0 {
-                    let other = query.response(&Answer::Error(BADVERS), 0, PLAIN_BYTES_MAX);
-                    return Parsed::Invalid(other);
-                }
-            }
-            Some(_) => {}
-        }
+    if parsed.opt().is_some_and(|opt| opt.version != 0) {
+        let unsupported = Answer::Error(RCODE::BADVERS);
+        return Parsed::Invalid(query.response(&unsupported, 0, query.udp_size_max()));
     }
     Parsed::Query(query)
 }
 
-impl Query<'_> {
+impl Query {
     /// The maximum UDP response size for this client.
     pub(super) fn udp_size_max(&self) -> usize {
-        self.edns_size.unwrap_or(PLAIN_BYTES_MAX).min(DATAGRAM_BYTES_MAX)
+        self.edns_size.unwrap_or(PLAIN_BYTES_MAX).clamp(PLAIN_BYTES_MAX, DATAGRAM_BYTES_MAX).into()
     }
 
     /// Encodes a response of at most `size_max` bytes. Omits addresses that do not fit and sets the
     /// TC flag, so that the client retries over TCP.
     pub(super) fn response(&self, answer: &Answer, ttl: u32, size_max: usize) -> Vec<u8> {
-        let code = if let Answer::Error(code) = answer { *code } else { 0 };
-        let mut flags = FLAG_RESPONSE
-            | FLAG_RECURSION_AVAILABLE
-            | self.flags & (OPCODE_MASK | FLAG_RECURSION_DESIRED)
-            | code & 0xf;
-        let mut records: Vec<Vec<u8>> = match answer {
-            Answer::Addresses(all) => all.iter().map(|address| address.octets().to_vec()).collect(),
-            Answer::Pointer(name) => vec![encode_name(name)],
-            Answer::NoData | Answer::Error(_) => Vec::new(),
-        };
-        let opt = if self.edns_size.is_some() { 11 } else { 0 };
-        let mut used = HEADER_BYTES + self.question.len() + opt;
-        let fits = records.iter().take_while(|data| {
-            used += RECORD_BYTES + data.len();
-            used <= size_max
-        });
-        let fits = fits.count();
-        if fits < records.len() {
-            flags |= FLAG_TRUNCATED;
-            records.truncate(fits);
-        }
-        let mut packet = Vec::with_capacity(used.min(size_max));
-        let count = |present: bool| u16::from(present);
-        let answers = u16::try_from(records.len()).unwrap_or(u16::MAX);
-        let questions = count(!self.question.is_empty());
-        for field in [self.id, flags, questions, answers, 0, count(self.edns_size.is_some())] {
-            packet.extend(field.to_be_bytes());
-        }
-        packet.extend(self.question);
-        let kind = if matches!(answer, Answer::Pointer(_)) { PTR } else { A };
-        for data in records {
-            // 0xc00c is a pointer to the question's name.
-            for field in [0xc00c, kind, CLASS_IN] {
-                packet.extend(field.to_be_bytes());
-            }
-            packet.extend(ttl.to_be_bytes());
-            packet.extend(u16::try_from(data.len()).unwrap_or(0).to_be_bytes());
-            packet.extend(data);
-        }
+        let code = if let Answer::Error(code) = answer { *code } else { RCODE::NoError };
+        let mut response = new_response(self.id, self.wants_recursion, code);
+        response.questions.push(self.question.clone());
         if self.edns_size.is_some() {
-            packet.push(0);
-            packet.extend(OPT.to_be_bytes());
-            packet.extend(u16::try_from(DATAGRAM_BYTES_MAX).unwrap_or(0).to_be_bytes());
-            packet.extend((u32::from(code >> 4) << 24).to_be_bytes());
-            packet.extend([0, 0]);
+            let udp_packet_size = DATAGRAM_BYTES_MAX;
+            let opt = OPT { udp_packet_size, version: 0, flags: 0, opt_codes: Vec::new() };
+            *response.opt_mut() = Some(opt);
         }
-        packet
+        let (records, data_bytes) = match answer {
+            Answer::Addresses(all) => (all.iter().map(|ip| RData::A((*ip).into())).collect(), 4),
+            Answer::Pointer(name) => {
+                let name = to_name(name);
+                let data_bytes = name_bytes(&name);
+                (vec![RData::PTR(name.into())], data_bytes)
+            }
+            Answer::NoData | Answer::Error(_) => return encode(&response),
+        };
+        let free_bytes = size_max.saturating_sub(encode(&response).len());
+        let records_max = free_bytes / (RECORD_BYTES + data_bytes);
+        if records.len() > records_max {
+            response.set_flags(PacketFlag::TRUNCATION);
+        }
+        for data in records.into_iter().take(records_max) {
+            let name = self.question.qname.clone();
+            response.answers.push(ResourceRecord::new(name, CLASS::IN, ttl, data));
+        }
+        encode(&response)
     }
 }
 
-/// Whether `response` answers `query`, which is given without its id.
-pub(super) fn is_response_to(response: &[u8], id: u16, query: &[u8]) -> bool {
-    // The question follows the header, of which `query` lacks the first two bytes.
-    let question = |packet: &[u8]| {
-        let end = name_end(packet, HEADER_BYTES)? + 4;
-        packet.get(HEADER_BYTES..end).map(<[u8]>::to_ascii_lowercase)
-    };
-    let full_query = [&[0, 0], query].concat();
-    read_u16(response, 0) == Some(id)
-        && read_u16(response, 2).is_some_and(|flags| flags & FLAG_RESPONSE != 0)
-        && question(response).is_some()
-        && question(response) == question(&full_query)
-}
-
-/// The response code: 0 is success, 3 is NXDOMAIN.
-pub(super) fn rcode(response: &[u8]) -> u16 {
-    read_u16(response, 2).map_or(SERVFAIL, |flags| flags & 0xf)
-}
-
-/// Whether the answer section is not empty.
-pub(super) fn has_answer(response: &[u8]) -> bool {
-    read_u16(response, 6).is_some_and(|answers| answers > 0)
-}
-
-/// Whether the response is truncated.
-pub(super) fn is_truncated(response: &[u8]) -> bool {
-    read_u16(response, 2).is_some_and(|flags| flags & FLAG_TRUNCATED != 0)
-}
-
-/// The response's lowest TTL in seconds; `None` if it cannot be cached.
-pub(super) fn min_ttl(response: &[u8]) -> Option<u32> {
-    let mut min = None;
-    for record in records(response) {
-        let record = record?;
-        if record.kind != OPT {
-            min = Some(min.map_or(record.ttl, |min: u32| min.min(record.ttl)));
-        }
+/// Builds a response that has only a header.
+fn new_response<'a>(id: u16, wants_recursion: bool, code: RCODE) -> Packet<'a> {
+    let mut response = Packet::new_reply(id);
+    response.set_flags(PacketFlag::RECURSION_AVAILABLE);
+    if wants_recursion {
+        response.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    min
+    *response.rcode_mut() = code;
+    response
 }
 
-/// Subtracts `seconds` from every TTL.
-pub(super) fn reduce_ttls(response: &mut [u8], seconds: u32) {
-    let ttls: Vec<(usize, u32)> = records(response)
-        .flatten()
-        .filter(|record| record.kind != OPT)
-        .map(|record| (record.ttl_offset, record.ttl.saturating_sub(seconds)))
+/// Encoding fails only for an overlong label or section, or for an extended response code without
+/// an OPT record. This module builds no such response.
+fn encode(response: &Packet<'_>) -> Vec<u8> {
+    response.build_bytes_vec_compressed().unwrap_or_default()
+}
+
+fn has_flag(packet: &[u8], flag: PacketFlag) -> bool {
+    header_buffer::has_flags(packet, flag).unwrap_or(false)
+}
+
+/// The question's name in lower case. Empty if no cluster name has its class or its characters.
+fn cluster_name(question: &Question<'_>) -> String {
+    let is_allowed = |byte: &u8| byte.is_ascii_graphic() && *byte != b'.';
+    if question.qclass != CLASS::IN.into() || !question.qname.as_bytes().flatten().all(is_allowed) {
+        return String::new();
+    }
+    let labels: Vec<_> = question.qname.as_bytes().map(String::from_utf8_lossy).collect();
+    labels.join(".").to_ascii_lowercase()
+}
+
+/// Splits a cluster name into labels, and truncates overlong ones.
+fn to_name(name: &str) -> Name<'_> {
+    let labels: Vec<_> = name
+        .split('.')
+        .filter(|label| !label.is_empty())
+        .map(|label| Label::new_unchecked(&label.as_bytes()[..label.len().min(LABEL_BYTES_MAX)]))
         .collect();
-    for (at, ttl) in ttls {
-        response[at..at + 4].copy_from_slice(&ttl.to_be_bytes());
-    }
+    Name::new_with_labels(&labels)
 }
 
-/// The fields of a resource record that the resolver needs.
-struct Record {
-    kind: u16,
-    class: u16,
-    ttl: u32,
-    ttl_offset: usize,
-}
-
-/// Iterates over the records after the question. Yields `None` and stops at a truncated record.
-fn records(packet: &[u8]) -> impl Iterator<Item = Option<Record>> {
-    let count = (3..6).map(|at| usize::from(read_u16(packet, at * 2).unwrap_or(0))).sum::<usize>();
-    let mut at = match read_u16(packet, 4) {
-        Some(0) => Some(HEADER_BYTES),
-        _ => name_end(packet, HEADER_BYTES).map(|end| end + 4),
-    };
-    (0..count).map_while(move |_| {
-        let record = at.and_then(|start| {
-            let start = name_end(packet, start)?;
-            let (high, low) = (read_u16(packet, start + 4)?, read_u16(packet, start + 6)?);
-            let end = start + 10 + usize::from(read_u16(packet, start + 8)?);
-            (end <= packet.len()).then(|| {
-                let ttl = u32::from(high) << 16 | u32::from(low);
-                let (kind, class) = (read_u16(packet, start), read_u16(packet, start + 2));
-                let (kind, class) = (kind.unwrap_or(0), class.unwrap_or(0));
-                (end, Record { kind, class, ttl, ttl_offset: start + 4 })
-            })
-        });
-        // Stop after a truncated record.
-        at?;
-        at = record.as_ref().map(|(end, _)| *end);
-        Some(record.map(|(_, record)| record))
-    })
-}
-
-/// The end offset of the name at `at`. A pointer terminates a name.
-fn name_end(packet: &[u8], at: usize) -> Option<usize> {
-    let mut end = at;
-    loop {
-        match packet.get(end)? {
-            0 => return Some(end + 1),
-            length @ 1..=63 => end += 1 + usize::from(*length),
-            0xc0..=0xff => return packet.get(end + 1).map(|_| end + 2),
-            _ => return None,
-        }
-        if end - at >= NAME_BYTES_MAX {
-            return None;
-        }
-    }
-}
-
-/// Decodes a name. Returns `None` if it contains a pointer, and an empty string if a label has
-/// characters that no cluster name has.
-fn decode_name(mut wire: &[u8]) -> Option<String> {
-    let mut name = String::new();
-    while let Some((length, rest)) = wire.split_first() {
-        let label = rest.get(..usize::from(*length))?;
-        if label.is_empty() {
-            break;
-        }
-        if !label.iter().all(|byte| byte.is_ascii_graphic() && *byte != b'.') {
-            return Some(String::new());
-        }
-        if !name.is_empty() {
-            name.push('.');
-        }
-        name.extend(label.iter().map(|byte| char::from(byte.to_ascii_lowercase())));
-        wire = &rest[label.len()..];
-    }
-    Some(name)
-}
-
-/// Encodes a name. Truncates overlong labels, which cluster names do not have.
-fn encode_name(name: &str) -> Vec<u8> {
-    let mut wire = Vec::with_capacity(name.len() + 2);
-    for label in name.split('.').map(str::as_bytes).filter(|label| !label.is_empty()) {
-        let label = &label[..label.len().min(63)];
-        wire.push(u8::try_from(label.len()).unwrap_or(63));
-        wire.extend(label);
-    }
-    wire.push(0);
-    wire
+/// The encoded size of a name without compression.
+fn name_bytes(name: &Name<'_>) -> usize {
+    name.as_bytes().map(|label| 1 + label.len()).sum::<usize>() + 1
 }
 
 /// Parses the address in an `in-addr.arpa` name.
@@ -331,10 +214,3 @@ pub(super) fn parse_reverse_name(name: &str) -> Option<Ipv4Addr> {
     }
     parts.next().is_none().then(|| octets.into())
 }
-
-fn read_u16(packet: &[u8], at: usize) -> Option<u16> {
-    packet.get(at..at + 2).map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]))
-}
-
-#[cfg(test)]
-mod tests;
