@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Holds COUNT (default 20,000) idle connections from one client address, through node 1, to a task on node 2.
 # Fails unless the task responds on each of them at the start and at the end, and the anonymous memory of
-# both proxies together grows by at most 6 KB for each. Then opens more until one fails, and checks that
+# both proxies together grows by at most 16 KB for each. Then opens more until one fails, and checks that
 # `skep info` on node 1 warns of the connection limit.
 #   usage: sudo tests/bench/connections.sh [CASE…]     (SKEP=path skips the release build)
 # Each case has new nodes. The default is both:
@@ -14,7 +14,7 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/budgets.sh
 
-BUDGET_BYTES=6144
+BUDGET_BYTES=16384
 CLIENT_ADDRESS=10.9.1.100
 PORT=8080
 # A proxy reserves these descriptors for listeners, pipes and UDP sessions: see raise_limits in src/proxy/start.rs.

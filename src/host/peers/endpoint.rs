@@ -90,7 +90,7 @@ impl Endpoint {
     }
 
     /// The configurations for the proxy's tunnels, of which there can be many thousands. They send
-    /// no roots, which the peer would keep for each, and let the proxy encrypt the records itself.
+    /// no roots, which the peer would keep for each tunnel.
     ///
     /// # Errors
     /// If rustls rejects the key of `credentials`.
@@ -102,9 +102,7 @@ impl Endpoint {
         let (client, server) = self.configs();
         let (mut client, mut server) = (ClientConfig::clone(&client), ServerConfig::clone(&server));
         client.client_auth_cert_resolver = certificate.clone();
-        client.enable_secret_extraction = true;
         server.cert_resolver = certificate;
-        server.enable_secret_extraction = true;
         Ok((Arc::new(client), Arc::new(server)))
     }
 

@@ -109,7 +109,7 @@ pub(super) struct Tunnel {
     pub(super) frames: VecDeque<ControlFrame>,
     pub(super) queue_node: QueueNode,
     decoder: Decoder,
-    /// An incomplete TLS record.
+    /// An incomplete TLS record, and the records of an incomplete handshake message.
     inbox: Vec<u8>,
     /// Encrypted bytes not yet written.
     outbox: Vec<u8>,
@@ -297,7 +297,7 @@ impl Tunnel {
         if self.failed {
             return 0;
         }
-        let encrypted = self.tls.encrypt(plain, out);
+        let encrypted = self.tls.encrypt(&mut self.inbox, plain, out);
         self.failed = encrypted.is_err();
         encrypted.unwrap_or(0)
     }

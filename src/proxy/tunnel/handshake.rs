@@ -155,7 +155,6 @@ impl Tunnels {
             return self.close_tunnel(cx, key);
         }
         peer.health.on_received(cx.now);
-        tunnel.tls.share_certificate(&mut peer.certificate);
         (tunnel.node, tunnel.verified_at, tunnel.state) = (Some(node), cx.now, State::Idle);
         let path = tunnel.path;
         let keepalive = if peer.paths.crosses_nat() { Keepalive::NAT } else { Keepalive::DEFAULT };

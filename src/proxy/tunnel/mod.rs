@@ -18,7 +18,7 @@
 //! | [`handshake`] | accepts connections and authenticates peers |
 //! | [`frames`] | the state machine of one tunnel |
 //! | [`connection`] | the buffering of one tunnel |
-//! | [`tls`], [`records`] | its TLS handshake, and its encryption afterwards |
+//! | [`tls`] | its TLS handshake and encryption |
 //!
 //! **Invariant:** no request or response is sent before the peer is authenticated, and a removed
 //! node has no tunnels.
@@ -36,7 +36,6 @@ mod incoming;
 mod members;
 mod paths;
 mod pool;
-mod records;
 mod relay;
 mod stream;
 #[cfg(test)]
@@ -110,8 +109,6 @@ struct Peer {
     /// The address of its existing tunnels. Retained while `address` is `None`.
     connected_address: Option<SocketAddr>,
     paths: Paths,
-    /// The certificate of its newest tunnel.
-    certificate: Option<tls::Certificate>,
     /// The routes contain tasks on this node.
     has_tasks: bool,
     /// The interval of its health pings, if it or this node is a metered worker.

@@ -1,36 +1,23 @@
-//! Sans-I/O TLS for tunnels: the handshake on rustls's unbuffered API, and then [`Records`].
+//! Sans-I/O TLS for tunnels, on rustls's unbuffered API. The buffered API would keep a read buffer
+//! for each idle tunnel.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use rustls::client::UnbufferedClientConnection;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
-use rustls::{ClientConfig, ServerConfig};
+use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedStatus};
+use rustls::{ClientConfig, CommonState, ServerConfig};
 use skep_base::id::NodeId;
 use skep_model::protocol::tunnel::FrameError;
 
-use super::records::{KeySchedule, Records};
-
-/// Maximum overhead per record: header, content type, tag and a preceding key update.
+/// Maximum overhead per record: header, content type, tag and up to two preceding key updates.
 pub(super) const RECORD_OVERHEAD: usize = 128;
 
-/// A peer's certificate, which all its tunnels share.
-pub(super) type Certificate = Rc<CertificateDer<'static>>;
-
-/// The TLS state of one tunnel. The configurations must allow the extraction of secrets.
+/// The TLS state of one tunnel.
 pub(super) enum Tls {
-    ClientHandshake(Box<UnbufferedClientConnection>),
-    ServerHandshake(Box<UnbufferedServerConnection>),
-    Established {
-        records: Box<Records>,
-        peer: Option<Certificate>,
-    },
-    /// The handshake has ended without usable keys.
-    Failed {
-        is_client: bool,
-    },
+    Client(Box<UnbufferedClientConnection>),
+    Server(Box<UnbufferedServerConnection>),
 }
 
 /// An error that closes the tunnel.
@@ -40,10 +27,8 @@ pub(super) enum TlsError {
     Tls(#[from] rustls::Error),
     #[error(transparent)]
     Frame(#[from] FrameError),
-    #[error("received a malformed TLS record")]
-    Malformed,
-    #[error("cannot encrypt more data on this connection")]
-    Exhausted,
+    #[error(transparent)]
+    Encrypt(#[from] EncryptError),
     #[error("the connection was closed")]
     Closed,
 }
@@ -60,42 +45,32 @@ impl Tls {
     pub(super) fn client(config: Arc<ClientConfig>, node: NodeId) -> Result<Self, TlsError> {
         let name = ServerName::try_from(format!("n{node}"))
             .map_err(|_bad| rustls::Error::General("invalid server name".to_owned()))?;
-        Ok(Self::ClientHandshake(Box::new(UnbufferedClientConnection::new(config, name)?)))
+        Ok(Self::Client(Box::new(UnbufferedClientConnection::new(config, name)?)))
     }
 
     /// A server connection.
     pub(super) fn server(config: Arc<ServerConfig>) -> Result<Self, TlsError> {
-        Ok(Self::ServerHandshake(Box::new(UnbufferedServerConnection::new(config)?)))
+        Ok(Self::Server(Box::new(UnbufferedServerConnection::new(config)?)))
     }
 
     pub(super) const fn is_client(&self) -> bool {
-        match self {
-            Self::ClientHandshake(_) => true,
-            Self::ServerHandshake(_) => false,
-            Self::Established { records, .. } => records.is_client(),
-            Self::Failed { is_client } => *is_client,
-        }
+        matches!(self, Self::Client(_))
     }
 
     /// Whether the handshake is complete.
-    pub(super) const fn is_ready(&self) -> bool {
-        matches!(self, Self::Established { .. })
+    pub(super) fn is_ready(&self) -> bool {
+        !self.common_state().is_handshaking()
     }
 
-    /// The peer's own certificate, once the handshake is complete.
+    /// The peer's certificates, once the handshake is complete.
     pub(super) fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
-        let Self::Established { peer, .. } = self else { return None };
-        peer.as_deref().map(std::slice::from_ref)
+        if self.is_ready() { self.common_state().peer_certificates() } else { None }
     }
 
-    /// Frees this tunnel's copy of the peer's certificate if it equals `shared`. Otherwise the copy
-    /// becomes the shared one.
-    pub(super) fn share_certificate(&mut self, shared: &mut Option<Certificate>) {
-        let Self::Established { peer, .. } = self else { return };
-        if peer == shared {
-            peer.clone_from(shared);
-        } else {
-            shared.clone_from(peer);
+    fn common_state(&self) -> &CommonState {
+        match self {
+            Self::Client(tls) => tls,
+            Self::Server(tls) => tls,
         }
     }
 
@@ -111,59 +86,55 @@ impl Tls {
         loop {
             let rest = &mut input[used..];
             let (discard, next) = match self {
-                Self::Established { records, .. } => {
-                    return Ok(used + records.decrypt(rest, &mut plain)?);
-                }
-                Self::Failed { .. } => return Err(TlsError::Closed),
-                Self::ClientHandshake(tls) => {
+                Self::Client(tls) => {
                     let UnbufferedStatus { discard, state } = tls.process_tls_records(rest);
-                    (discard, handshake_step(state?, out, &mut plain)?)
+                    (discard, handle_state(state?, out, &mut plain)?)
                 }
-                Self::ServerHandshake(tls) => {
+                Self::Server(tls) => {
                     let UnbufferedStatus { discard, state } = tls.process_tls_records(rest);
-                    (discard, handshake_step(state?, out, &mut plain)?)
+                    (discard, handle_state(state?, out, &mut plain)?)
                 }
             };
             used += discard;
             match next {
                 Next::More(more) => used += more,
-                Next::Wait => return self.establish_if_ready().map(|()| used),
+                Next::Wait => return Ok(used),
             }
         }
     }
 
-    /// Replaces rustls's connection once its handshake is complete and its output is encoded.
-    fn establish_if_ready(&mut self) -> Result<(), TlsError> {
-        let chain = match self {
-            Self::ClientHandshake(tls) if !tls.is_handshaking() => tls.peer_certificates(),
-            Self::ServerHandshake(tls) if !tls.is_handshaking() => tls.peer_certificates(),
-            _ => return Ok(()),
-        };
-        let peer = chain.and_then(<[_]>::first).cloned().map(Rc::new);
-        let failed = Self::Failed { is_client: self.is_client() };
-        let records = match std::mem::replace(self, failed) {
-            Self::ClientHandshake(tls) => {
-                let (secrets, schedule) = tls.dangerous_into_kernel_connection()?;
-                Records::new(secrets, KeySchedule::Client(schedule))?
-            }
-            Self::ServerHandshake(tls) => {
-                let (secrets, schedule) = tls.dangerous_into_kernel_connection()?;
-                Records::new(secrets, KeySchedule::Server(schedule))?
-            }
-            Self::Established { .. } | Self::Failed { .. } => return Err(TlsError::Closed),
-        };
-        *self = Self::Established { records: Box::new(records), peer };
-        Ok(())
-    }
-
     /// Encrypts `plain` as one record into `out`, which needs [`RECORD_OVERHEAD`] spare bytes.
-    pub(super) fn encrypt(&mut self, plain: &[u8], out: &mut [u8]) -> Result<usize, TlsError> {
-        let Self::Established { records, .. } = self else { return Err(TlsError::Closed) };
-        records.encrypt(plain, out)
+    /// rustls writes a key update before the record if one is due.
+    ///
+    /// `unconsumed` must be the input that [`Self::decrypt`] has left. rustls keeps offsets into it
+    /// while a handshake message is incomplete, and panics if those bytes are missing.
+    pub(super) fn encrypt(
+        &mut self,
+        unconsumed: &mut [u8],
+        plain: &[u8],
+        out: &mut [u8],
+    ) -> Result<usize, TlsError> {
+        match self {
+            Self::Client(tls) => {
+                write_record(tls.process_tls_records(unconsumed).state?, plain, out)
+            }
+            Self::Server(tls) => {
+                write_record(tls.process_tls_records(unconsumed).state?, plain, out)
+            }
+        }
     }
 }
 
-fn handshake_step<D>(
+fn write_record<D>(
+    state: ConnectionState<'_, '_, D>,
+    plain: &[u8],
+    out: &mut [u8],
+) -> Result<usize, TlsError> {
+    let ConnectionState::WriteTraffic(mut traffic) = state else { return Err(TlsError::Closed) };
+    Ok(traffic.encrypt(plain, out)?)
+}
+
+fn handle_state<D>(
     state: ConnectionState<'_, '_, D>,
     out: &mut Vec<u8>,
     plain: &mut impl FnMut(&[u8]) -> Result<(), FrameError>,

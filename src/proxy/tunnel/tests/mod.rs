@@ -153,7 +153,7 @@ fn write(socket: &OwnedFd, bytes: &[u8]) {
 /// Encrypts `plain` as one TLS record.
 fn encrypt(tunnel: &mut Tunnel, plain: &[u8]) -> Vec<u8> {
     let mut record = vec![0; plain.len() + RECORD_OVERHEAD];
-    let length = tunnel.tls.encrypt(plain, &mut record).unwrap();
+    let length = tunnel.tls.encrypt(&mut [], plain, &mut record).unwrap();
     record.truncate(length);
     record
 }
