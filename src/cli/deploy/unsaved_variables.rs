@@ -7,7 +7,8 @@
 //! A deploy must supply the variables of the last deploy's pipe. As in Compose, it may omit those of
 //! the shell. Only the first deploy after a restore needs these too, because it starts the saved version.
 
-use skep_base::collections::BTreeMap;
+use std::collections::BTreeMap;
+
 use skep_compose::project::Project;
 use skep_model::engine::project::{ProjectFiles, UnsavedVariable};
 use skep_model::engine::service::Service;

@@ -58,7 +58,7 @@ fn query_is_parsed_and_answered() {
     );
     let two = Answer::Addresses(vec![[10, 0, 1, 2].into(), [10, 0, 1, 3].into()]);
     let answer = query.response(&two, 1, query.udp_size_max());
-    let hex: String = answer.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = skep_base::hex::encode(&answer);
     let expected = "1234 8180 0001 0002 0000 0000 05 5461736b73 03 574542 00 0001 0001 \
                     c00c 0001 0001 00000001 0004 0a000102 c00c 0001 0001 00000001 0004 0a000103";
     assert_eq!(hex, expected.replace(' ', ""));
