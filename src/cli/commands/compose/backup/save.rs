@@ -203,6 +203,13 @@ fn saved_specs(project: &Deployed, client: &Client) -> Result<Vec<ServiceSpec>, 
     Ok(specs)
 }
 
+/// The specs of the file's services that the cluster lacks.
+fn undeployed_specs(stack: Stack, project: &Deployed) -> Vec<ServiceSpec> {
+    let is_deployed = |name: &str| project.services.iter().any(|service| service.spec.name == name);
+    let specs = stack.services.into_iter().map(|service| service.spec);
+    specs.filter(|spec| !is_deployed(&spec.name)).collect()
+}
+
 impl Plan {
     /// `target` is the folder of the backup.
     fn new(
@@ -268,10 +275,7 @@ impl Plan {
             ),
             ..Manifest::default()
         };
-        let undeployed = stack.services.into_iter().map(|service| service.spec);
-        let undeployed = undeployed
-            .filter(|spec| project.services.iter().all(|service| service.spec.name != spec.name))
-            .collect();
+        let undeployed = undeployed_specs(stack, &project);
         Ok(Self {
             project,
             whole_file,
