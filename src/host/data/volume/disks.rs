@@ -46,7 +46,7 @@ use skep_os::file_system::{self, FileSystem};
 
 use super::{Volumes, has_options, options};
 use crate::data::error::{DataError, IoContext};
-use crate::data::files::failed;
+use crate::data::files::{failed, require_mounted};
 use crate::data::tasks::{Mounts, Tasks};
 use crate::data::{fs_timeout, status};
 use crate::fs::detached_mount;
@@ -163,6 +163,8 @@ impl Found {
         // This comes first, because it triggers an automount.
         let status = status::inspect(path, false)?;
         let file_system = FileSystem::of(path).context("find the mount of", path)?;
+        // If the disk was unmounted in between, the mount table has the one below its mount point.
+        require_mounted(path)?;
         let is_directory = status.kind == KIND_DIRECTORY;
         let resolved = resolve(path);
         Ok(Self {
