@@ -8,7 +8,7 @@
 //!
 //! - It rejects a sparse file with 8 GiB of data or more, whose size is only in a PAX record.
 //! - It rejects an extended attribute whose name is not UTF-8.
-//! - It rejects a time before 1970, unless it is told to ignore all invalid PAX values.
+//! - It rejects a modification time before 1970. Its lenient mode also ignores invalid PAX values.
 //! - It skips a zeroed header, and applies the PAX records of that entry to the next one.
 //! - It ends a PAX header silently at a damaged length, which cuts a long name to 100 bytes.
 //! - It reads a size of 2^64 + 4 as 4.

@@ -1,4 +1,4 @@
-//! Who can reach the API, and the cluster's keys and certificates.
+//! Tests of API access control, autolock, and the rotation of keys and certificates.
 
 mod access;
 mod api_socket;
