@@ -60,7 +60,8 @@ fn mask_object(fields: &mut Map<String, Value>) {
             {
                 TEMPLATE_ERROR.clone_into(message);
             }
-            ("Labels", Value::Object(labels)) => mask_hooks(labels),
+            // The keys of labels are the user's own.
+            ("Labels", _) => {}
             ("LogDriver" | "LogConfig", Value::Object(driver)) => mask_log_options(driver),
             // The mount options of a volume. A password in them may contain a comma, so the list
             // cannot be split safely.
@@ -92,15 +93,6 @@ fn mask_variable(variable: &mut Value, visible: &[String]) {
     };
     if !visible.iter().any(|pattern| matches_name(pattern.trim())) {
         *variable = format!("{name}={MASK}").into();
-    }
-}
-
-/// The label of a lifecycle hook contains the hook's command and environment.
-fn mask_hooks(labels: &mut Map<String, Value>) {
-    for (key, value) in labels {
-        if label::POST_START.has_name(key) || label::PRE_STOP.has_name(key) {
-            hide(value);
-        }
     }
 }
 
@@ -143,8 +135,8 @@ mod tests {
                 json!({"LogDriver": {"Name": "l", "Options": {"token": "***", "max-file": "2"}}}),
             ),
             (
-                json!({"Labels": {"skep.pre_stop": "[{}]", "a": "b"}}),
-                json!({"Labels": {"skep.pre_stop": "***", "a": "b"}}),
+                json!({"Deployment": {"PreStop": [{"Cmd": ["flush"], "Env": ["KEY=a"]}]}}),
+                json!({"Deployment": {"PreStop": [{"Cmd": ["***"], "Env": ["KEY=***"]}]}}),
             ),
             (
                 json!({"Err": "expanding env failed: expanding \"A=b{{\": unclosed action"}),

@@ -12,8 +12,8 @@ use skep_model::data_name::DataName;
 use skep_model::error_code::NO_LEADER_ADVICE;
 use skep_model::network::NetworkSpec;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
+use skep_model::payload::Annotations;
 use skep_model::problem::{self, Problem};
-use skep_model::service::Labels;
 use skep_model::spec_check::ValidSpec;
 use skep_model::standby::StandbyCommand;
 use skep_model::volume::ClaimCommand;
@@ -65,14 +65,14 @@ pub enum Command {
         id: SecretId,
         /// The version that the update is based on.
         version: u64,
-        labels: Labels,
+        annotations: Annotations,
     },
     /// Replaces a config's labels.
     LabelConfig {
         id: ConfigId,
         /// The version that the update is based on.
         version: u64,
-        labels: Labels,
+        annotations: Annotations,
     },
     /// Removes a secret that no service uses.
     RemoveSecret { id: SecretId },
@@ -130,7 +130,7 @@ pub enum Command {
 pub struct Payload {
     /// Unique among those of its kind.
     pub name: String,
-    pub labels: Labels,
+    pub annotations: Annotations,
     pub data: Vec<u8>,
     /// Whether `data` is a template.
     pub templating: bool,

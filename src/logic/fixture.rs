@@ -38,6 +38,7 @@ pub(crate) fn spec(name: &str, image: &str, replicas: u64) -> ServiceSpec {
         stopped: false,
         schedule: None,
         data_guards: Default::default(),
+        deployment: Default::default(),
         task: TaskSpec {
             container: ContainerSpec { image: image.to_owned(), ..ContainerSpec::default() },
             resources: Resources::default(),
@@ -155,6 +156,10 @@ pub(crate) fn task(id: u128, service: u128) -> Task {
         container: None,
         standing: <_>::default(),
         is_sole_replica: false,
+        deployment: Default::default(),
+        keeps_image_volumes: false,
+        standby_lease: None,
+        run_stop_after: None,
     }
 }
 

@@ -65,7 +65,7 @@ mod tests {
             (spec.restart.delay, spec.restart.max_attempts) =
                 (Span::from_secs(delay), max_attempts);
             if compose {
-                skep_model::compose_labels::mark(&mut spec.container.labels, "app", "web", false);
+                fixture::mark_compose(&mut spec.container, "app", "web", false);
             }
             let counts = |seconds| is_early_exit(&task, state, Some(Span::from_secs(seconds)));
             assert!(counts(stable_after - 1) && !counts(stable_after), "{case:?}");

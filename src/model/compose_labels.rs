@@ -1,6 +1,7 @@
 //! Sets and reads the labels with which Docker Compose marks a project's services and containers.
 //!
-//! [`super::kind`] decodes the labels that select behaviour.
+//! They name the project and the service. What skep does with a service depends on its
+//! [`super::kind`], which no label changes.
 
 use std::ops::RangeInclusive;
 
@@ -19,24 +20,6 @@ pub(crate) const VERSION: &str = "com.docker.compose.version";
 /// The release of Docker Compose whose behaviour skep follows.
 pub const COMPOSE_VERSION: &str = "5.5.1";
 
-/// On services: `skep run` or `skep create` has made the service, so it belongs on the user's node.
-pub(super) const STANDALONE: &str = "skep.standalone";
-
-/// On services: the leader removes the service once its tasks have ended.
-pub(super) const AUTO_REMOVE: &str = "skep.auto-remove";
-
-/// On services: the `ForceUpdate` of the task to which a client will attach.
-pub(super) const AWAIT_CLIENT: &str = "skep.await-client";
-
-/// On services: the `ForceUpdate` of the task that creates the container without running its program.
-pub(super) const CREATE_ONLY: &str = "skep.create-only";
-
-/// Changes the labels of a container so that a new one replaces it.
-pub fn mark_recreated(labels: &mut Labels) {
-    let count = label::RECREATED.get(labels).unwrap_or(0);
-    label::RECREATED.set(labels, count.wrapping_add(1));
-}
-
 /// Marks the labels as those of the service `key` of a Compose project, or of its container.
 pub fn mark(labels: &mut Labels, project: &str, key: &str, is_one_off: bool) {
     label::PROJECT.set(labels, project);
@@ -44,14 +27,17 @@ pub fn mark(labels: &mut Labels, project: &str, key: &str, is_one_off: bool) {
     label::ONE_OFF.set(labels, label::OneOff(is_one_off));
 }
 
-/// The names of the project and the service, if `compose up` or `run` has set the labels. Some
-/// stack files set these two themselves, to group containers in a dashboard.
+/// The names of the project and the service.
 #[must_use]
 pub fn project_and_service(labels: &Labels) -> Option<(&str, &str)> {
-    label::PROJECT
-        .get(labels)
-        .zip(label::SERVICE.get(labels))
-        .filter(|_| label::ONE_OFF.is_set(labels))
+    label::PROJECT.get(labels).zip(label::SERVICE.get(labels))
+}
+
+/// Whether all labels of [`mark`] are set. Some stack files set the first two themselves, to group
+/// containers in a dashboard.
+#[must_use]
+pub fn has_compose_labels(labels: &Labels) -> bool {
+    project_and_service(labels).is_some() && label::ONE_OFF.is_set(labels)
 }
 
 /// Parses `PORT[-PORT][/PROTOCOL]`.

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use skep_base::id::TaskId;
 
 use super::compose_labels::{COMPOSE_VERSION, CONTAINER_NUMBER, VERSION, WORKING_DIR};
-use super::kind::{ServiceKind, StartMode};
 use super::service::{Labels, Mode, Service, ServiceSpec};
 use super::task::{Task, TaskState};
 use crate::label;
@@ -41,9 +40,9 @@ impl ServiceSpec {
     #[must_use]
     pub fn keeps_containers(&self) -> bool {
         let container = &self.task.container;
-        ServiceKind::of(&container.labels).is_compose()
+        self.kind().is_compose()
             && self.schedule.is_none()
-            && !self.removes_itself()
+            && !self.deployment.auto_remove
             // The `compose run` of a released CLI runs only once.
             && !container.options.await_attach
     }
@@ -102,14 +101,13 @@ impl Task {
         let is_restart = self.not_before.is_some()
             || self.adopted_from.is_some()
             || self.status.state >= TaskState::Starting;
-        !is_restart
-            && StartMode::AwaitClient.last(&self.service_labels) == Some(self.spec.force_update)
+        !is_restart && self.deployment.await_client == Some(self.spec.force_update)
     }
 
     /// Whether it creates its container for a copy, and exits without running the program.
     #[must_use]
     pub fn only_creates(&self) -> bool {
-        StartMode::CreateOnly.last(&self.service_labels) == Some(self.spec.force_update)
+        self.deployment.create_only == Some(self.spec.force_update)
     }
 
     /// Adds the labels that Docker Compose reads. In the spec, they would replace running tasks.

@@ -9,7 +9,9 @@ use skep_base::id::{
 use skep_base::time::{Span, Wall};
 
 use super::cluster::Cluster;
+use super::deployment::{DataPlan, Deployment, Hook};
 use super::entry::{Change, Entry, Precondition};
+use super::kind::ServiceKind;
 use super::name::Name;
 use super::network::{Network, Subnet};
 use super::node::{Availability, Node, NodeDescription, NodeSpec, Platform, Role};
@@ -189,6 +191,7 @@ fn service_spec(mode: Mode) -> ServiceSpec {
         stopped: false,
         schedule: None,
         data_guards: Default::default(),
+        deployment: Default::default(),
     }
 }
 
@@ -317,6 +320,10 @@ pub fn task() -> Task {
         container: None,
         standing: <_>::default(),
         is_sole_replica: false,
+        deployment: Default::default(),
+        keeps_image_volumes: false,
+        standby_lease: None,
+        run_stop_after: None,
     }
 }
 
@@ -325,7 +332,7 @@ fn secret() -> Secret {
         id: SecretId::new(6),
         meta: META,
         name: "key".to_owned(),
-        labels: labels("secret"),
+        annotations: labels("secret").into(),
         data: b"secret".to_vec(),
         templating: true,
         as_written: Default::default(),
@@ -337,7 +344,7 @@ fn config() -> Config {
         id: ConfigId::new(7),
         meta: META,
         name: "conf".to_owned(),
-        labels: labels("config"),
+        annotations: labels("config").into(),
         data: b"config".to_vec(),
         templating: true,
         as_written: Default::default(),
@@ -379,4 +386,50 @@ pub fn entry(objects: Vec<Object>) -> Entry {
         preconditions: vec![Precondition::Version(ids[0], 300), Precondition::Absent(ids[1])],
         changes: objects.into_iter().map(Change::Put).chain(removed).collect(),
     }
+}
+
+/// A deployment in which every field is set.
+#[must_use]
+pub fn deployment() -> Deployment {
+    let post_start = Hook {
+        cmd: strings(&["init"]),
+        env: strings(&["A=1"]),
+        user: "app".to_owned(),
+        working_dir: "/srv".to_owned(),
+        privileged: true,
+    };
+    Deployment {
+        auto_remove: true,
+        await_client: Some(0),
+        create_only: Some(4),
+        container_name: "db".to_owned(),
+        post_start: vec![post_start],
+        pre_stop: vec![Hook { cmd: strings(&["flush"]), ..Hook::default() }],
+        dependencies_checksum: Some(0xbeef),
+        reserved_addresses: vec![[10, 0, 0, 2].into(), [10, 0, 0, 3].into()],
+        detached: true,
+        network_joined: true,
+        data: DataPlan {
+            binds: vec!["/srv/db".into()],
+            group: vec!["/srv/db".into(), "shop_data".into()],
+            constraints: strings(&["node.role==worker"]),
+            preferred_node: Some(NodeId::new(2)),
+            moves: Some(3),
+        },
+        pinned_node: Some(NodeId::new(3)),
+        failover_after: Some(Span::from_secs(120)),
+        standby_excluded: vec!["shop_cache".into()],
+    }
+}
+
+/// Makes `container` that of the service `key` of a Compose project.
+pub fn mark_compose(container: &mut ContainerSpec, project: &str, key: &str, is_one_off: bool) {
+    crate::compose_labels::mark(&mut container.labels, project, key, is_one_off);
+    container.options.kind = ServiceKind::with_compose_defaults(is_one_off, false);
+}
+
+/// Makes `spec` the service `key` of a Compose project.
+pub fn mark_compose_service(spec: &mut ServiceSpec, project: &str, key: &str, is_one_off: bool) {
+    crate::compose_labels::mark(&mut spec.labels, project, key, is_one_off);
+    mark_compose(&mut spec.task.container, project, key, is_one_off);
 }

@@ -3,13 +3,8 @@
 //! A task's lease is fixed when the task is created, and follows from the task alone. Its worker,
 //! its shim and every leader therefore agree on it, however the settings change later.
 //!
-//! A task with `on_disconnect=stop` has a short lease. A task whose standby fails over automatically
-//! has the label [`LABEL_FENCED`], whose value may extend the lease. An older worker ignores the
-//! value and stops the task early, which is safe. An older leader would not wait long enough, so no
-//! lease is extended below [`EXTENDED_LEVEL`].
-//!
-//! From [`RUN_LEVEL`] on, the label [`LABEL_RUN_LEASE`] extends the lease of a scheduled run in the
-//! same way.
+//! A task with `on_disconnect=stop` has a short lease, which [`Task::run_stop_after`] extends for a
+//! scheduled run. A task whose standby fails over automatically has a [`StandbyLease`].
 //!
 //! All spans count from the node's last contact with the leader:
 //!
@@ -22,6 +17,7 @@
 //! the leader waits for     7 s                      1.02 × (stop_after + grace) + 2 s
 //! ```
 
+use serde::{Deserialize, Serialize};
 use skep_base::duration::{format_duration, parse_duration};
 use skep_base::time::Span;
 
@@ -31,18 +27,11 @@ use super::task::{LEASE, LEASE_GRACE_MAX, LEASE_GRACE_SHIM, LEASE_MARGIN, Task};
 /// The feature level that an extended lease needs.
 pub const EXTENDED_LEVEL: u32 = 11;
 
-/// The label in [`Task::service_labels`] of a task whose data fails over automatically, or that is
-/// the only writer to shared storage. Its value is `true` for a short lease, and `stop_after` for an extended one.
-pub(crate) const LABEL_FENCED: &str = "skep.standby.fenced";
-
 /// The feature level at which scheduled runs get an extended lease.
 pub const RUN_LEVEL: u32 = 13;
 
 /// How long a scheduled run continues without a leader. That covers a paused VM, and an election.
 pub const RUN_STOP_AFTER: Span = Span::from_secs(15);
-
-/// The label in [`Task::service_labels`] with the `stop_after` of a scheduled run.
-const LABEL_RUN_LEASE: &str = "skep.run.lease";
 
 /// The limit of `stop_after`, and of the grace period, in an extended lease. A manual promotion has
 /// to wait for both, so longer ones are cut to this.
@@ -56,6 +45,13 @@ const DRIFT_DIVISOR: u64 = 50;
 pub enum Lease {
     Short { grace: Span },
     Extended { stop_after: Span, grace: Span },
+}
+
+/// The part of a [`Lease`] that a task stores. Its spec has the grace period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StandbyLease {
+    Short,
+    Extended { stop_after: Span },
 }
 
 /// How a shim enforces a lease when no daemon does.
@@ -133,22 +129,17 @@ impl Task {
     /// Whether the node stops the task when its lease expires.
     #[must_use]
     pub fn stops_on_disconnect(&self) -> bool {
-        self.spec.on_disconnect == OnDisconnect::Stop
-            || self.service_labels.contains_key(LABEL_FENCED)
+        self.spec.on_disconnect == OnDisconnect::Stop || self.standby_lease.is_some()
     }
 
     /// `None` if the task keeps running without a leader.
     #[must_use]
     pub fn lease(&self) -> Option<Lease> {
         match self.spec.on_disconnect {
-            OnDisconnect::Stop => {
-                let stop_after =
-                    self.service_labels.get(LABEL_RUN_LEASE).and_then(|it| parse_span(it));
-                Some(
-                    stop_after
-                        .map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)),
-                )
-            }
+            OnDisconnect::Stop => Some(match self.run_stop_after {
+                Some(stop_after) => Lease::extended(&self.spec, stop_after),
+                None => Lease::short(&self.spec),
+            }),
             OnDisconnect::Keep => self.standby_lease(),
         }
     }
@@ -160,28 +151,21 @@ impl Task {
 
     /// The lease that the task has because of a standby or of shared storage.
     pub fn standby_lease(&self) -> Option<Lease> {
-        let stop_after = parse_span(self.service_labels.get(LABEL_FENCED)?);
-        Some(stop_after.map_or(Lease::short(&self.spec), |it| Lease::extended(&self.spec, it)))
-    }
-
-    /// Extends the lease of a task with `on_disconnect=stop`, or makes it short.
-    pub fn set_run_lease(&mut self, stop_after: Option<Span>) {
-        self.service_labels.remove(LABEL_RUN_LEASE);
-        let label = stop_after.map(|it| (LABEL_RUN_LEASE.to_owned(), format_span(it)));
-        self.service_labels.extend(label);
+        Some(match self.standby_lease? {
+            StandbyLease::Short => Lease::short(&self.spec),
+            StandbyLease::Extended { stop_after } => Lease::extended(&self.spec, stop_after),
+        })
     }
 
     pub fn set_standby_lease(&mut self, lease: Option<Lease>) {
-        let value = lease.map(|lease| match lease {
-            Lease::Short { .. } => "true".to_owned(),
-            Lease::Extended { stop_after, .. } => format_span(stop_after),
+        self.standby_lease = lease.map(|lease| match lease {
+            Lease::Short { .. } => StandbyLease::Short,
+            Lease::Extended { stop_after, .. } => StandbyLease::Extended { stop_after },
         });
-        self.service_labels.remove(LABEL_FENCED);
-        self.service_labels.extend(value.map(|it| (LABEL_FENCED.to_owned(), it)));
     }
 }
 
-/// A span as labels and messages show it, such as `1m30s`.
+/// A span as messages show it, such as `1m30s`.
 #[must_use]
 pub fn format_span(span: Span) -> String {
     format_duration(i64::try_from(span.as_nanos()).unwrap_or(i64::MAX))
@@ -235,16 +219,17 @@ mod tests {
     }
 
     #[test]
-    fn on_disconnect_stop_and_the_label_of_an_older_leader_mean_a_short_lease() {
-        for (on_disconnect, label, grace, expected) in [
+    fn on_disconnect_stop_means_a_short_lease_whatever_the_standby_asks_for() {
+        let extended = StandbyLease::Extended { stop_after: Span::from_secs(60) };
+        for (on_disconnect, stored, grace, expected) in [
             (OnDisconnect::Stop, None, "60s", "3s 5s 5s 6s 7s"),
             (OnDisconnect::Stop, None, "500ms", "4.5s 5s 5s 5.5s 7s"),
-            (OnDisconnect::Stop, Some("1m"), "60s", "3s 5s 5s 6s 7s"),
-            (OnDisconnect::Keep, Some("true"), "60s", "3s 5s 5s 6s 7s"),
+            (OnDisconnect::Stop, Some(extended), "60s", "3s 5s 5s 6s 7s"),
+            (OnDisconnect::Keep, Some(StandbyLease::Short), "60s", "3s 5s 5s 6s 7s"),
         ] {
             let mut task = task(on_disconnect, grace);
-            task.service_labels.extend(label.map(|it| (LABEL_FENCED.to_owned(), it.to_owned())));
-            assert_eq!(times(&task), expected, "{on_disconnect:?} {label:?} {grace}");
+            task.standby_lease = stored;
+            assert_eq!(times(&task), expected, "{on_disconnect:?} {stored:?} {grace}");
         }
         assert_eq!(task(OnDisconnect::Keep, "60s").lease(), None);
     }

@@ -1,45 +1,13 @@
-//! How a service of a stack declares the data that it keeps on a node, besides its named volumes.
+//! The volumes that keep the paths which an image declares as `VOLUME`, and the host paths of mounts.
 //!
-//! The declarations are service labels, so that adding them restarts no task and an older manager
-//! stores them. The paths that an image declares as `VOLUME` need none: the node keeps each in a
-//! named volume and reports it, and the leader then mounts it in the slot's later tasks.
+//! The node keeps each such path in a named volume and reports it. The leader then mounts the volume
+//! in the slot's later tasks.
 
 use super::protocol::delivery::clean_path;
 use super::service::{ContainerSpec, Labels, Mount, MountKind};
 use super::task::Task;
 use crate::data_name::DataName;
 use crate::label;
-
-/// The labels `skep.data.*` of a service. Each list item is a label with a number as its suffix.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DataLabels {
-    /// The host paths that the service claims: sources of bind mounts, and devices of volumes with
-    /// `o=bind`. They have no repeated or trailing slash.
-    pub binds: Vec<DataName>,
-    /// The volume names and host paths of all services that must run on the same node. The first of
-    /// these services is placed before the others exist.
-    pub group: Vec<DataName>,
-    /// The constraints of those services.
-    pub constraints: Vec<String>,
-}
-
-impl DataLabels {
-    #[must_use]
-    pub fn read(labels: &Labels) -> Self {
-        Self {
-            binds: label::DATA_BINDS.get(labels),
-            group: label::DATA_GROUP.get(labels),
-            constraints: label::DATA_CONSTRAINTS.get(labels),
-        }
-    }
-
-    /// Adds the labels to those of a service that has none of them.
-    pub fn write(&self, labels: &mut Labels) {
-        label::DATA_BINDS.add(labels, &self.binds);
-        label::DATA_GROUP.add(labels, &self.group);
-        label::DATA_CONSTRAINTS.add(labels, &self.constraints);
-    }
-}
 
 /// The name of the volume that keeps `path` for a slot. `slot` may be a template. Different paths
 /// get different names, and existing volumes depend on this encoding.
@@ -81,15 +49,6 @@ pub fn is_disposable(path: &str) -> bool {
 }
 
 impl Task {
-    /// Whether the node keeps the paths that the image declares as `VOLUME` in named volumes. The
-    /// task of an older leader has no label, and counts as a single replica if it is the first.
-    #[must_use]
-    pub fn keeps_image_volumes(&self) -> bool {
-        let labels = &self.service_labels;
-        let is_first = || self.slot == 1 && label::STACK.is_set(labels);
-        label::KEEPS_IMAGE_VOLUMES.get(labels).unwrap_or_else(is_first)
-    }
-
     /// The mount that keeps a path which the image declares, unless the task has one at that path.
     /// Outside a stack, a disposable path is not kept, so that it does not pin the service.
     #[must_use]
@@ -110,7 +69,7 @@ impl Task {
 }
 
 impl Mount {
-    /// The host path that the mount uses, in the form of [`DataLabels::binds`].
+    /// The host path that the mount uses, in the form of [`crate::deployment::DataPlan::binds`].
     #[must_use]
     pub fn host_path(&self) -> Option<DataName> {
         let path = match &self.kind {

@@ -77,6 +77,22 @@ impl PayloadKind {
     }
 }
 
+/// What describes a secret or a config, besides its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+pub struct Annotations {
+    pub labels: Labels,
+    /// On a later version that a deploy has created: the name of the first. Otherwise it is empty.
+    #[serde(with = "Since::<14>")]
+    pub version_of: String,
+}
+
+impl From<Labels> for Annotations {
+    fn from(labels: Labels) -> Self {
+        Self { labels, version_of: String::new() }
+    }
+}
+
 /// A secret as the store holds it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secret {
@@ -85,7 +101,7 @@ pub struct Secret {
     pub meta: Meta,
     /// Unique among the secrets.
     pub name: String,
-    pub labels: Labels,
+    pub annotations: Annotations,
     /// At most [`SECRET_BYTES_MAX`] bytes. The API never returns it.
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).
@@ -106,7 +122,7 @@ pub struct Config {
     pub meta: Meta,
     /// Unique among the configs.
     pub name: String,
-    pub labels: Labels,
+    pub annotations: Annotations,
     /// At most [`CONFIG_BYTES_MAX`].
     pub data: Vec<u8>,
     /// The data is a template (driver `golang`).

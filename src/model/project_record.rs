@@ -16,6 +16,8 @@ use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
 use super::update_labels::{self, UpdateLabels};
 use crate::data_name::DataName;
+use crate::deployment::RestoredTag;
+use crate::kind::ServiceKind;
 use crate::label;
 
 /// The kind of the store resources. Their name is the project's.
@@ -106,7 +108,8 @@ pub fn evicted<'a>(records: impl Iterator<Item = &'a Resource> + Clone) -> Optio
 }
 
 /// The part of a service's last spec that decides its next image.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct RemovedService {
     pub name: String,
     pub image: String,
@@ -115,6 +118,11 @@ pub struct RemovedService {
     pub labels: Labels,
     /// It wrote to a bind or an external volume, which `down --volumes` does not delete.
     pub has_outside_data: bool,
+    #[serde(with = "Since::<14>")]
+    pub kind: ServiceKind,
+    /// Its image comes from a backup. The next deploy takes no other.
+    #[serde(with = "Since::<14>")]
+    pub restored: Option<RestoredTag>,
 }
 
 impl ProjectRecord {
@@ -148,6 +156,8 @@ impl ProjectRecord {
             placement: spec.task.placement.clone(),
             labels,
             has_outside_data: container.mounts.iter().any(|it| !it.read_only && is_outside(it)),
+            kind: spec.kind(),
+            restored: None,
         });
     }
 
@@ -208,6 +218,7 @@ mod tests {
             placement: Placement { constraints, ..Placement::default() },
             labels: [(label::SERVICE.name.to_owned(), "db".to_owned())].into(),
             has_outside_data: true,
+            ..RemovedService::default()
         };
         let (node, excluded) = (Some(NodeId::new(2)), vec!["shop_cache".into()]);
         let record = ProjectRecord {

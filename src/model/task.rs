@@ -9,10 +9,12 @@ use skep_base::time::{Span, Wall};
 
 use super::compose_labels::project_and_service;
 use super::container::ContainerStanding;
+use super::deployment::Deployment;
+use super::lease::StandbyLease;
 use super::name::Name;
 use super::object::Meta;
 use super::resource::Generic;
-use super::service::{Labels, Port, Service, TaskSpec};
+use super::service::{ContainerSpec, Labels, Port, Service, TaskSpec};
 use crate::label;
 use crate::problem::Problem;
 
@@ -33,6 +35,7 @@ pub const LEASE_MARGIN: Span = Span::from_secs(2);
 
 /// A task as the store holds it. It is never restarted: its successor is a new task in its slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Task {
     /// The task's id, also runc's name for its container.
     pub id: TaskId,
@@ -77,6 +80,18 @@ pub struct Task {
     /// virtual IPs that its name resolves to.
     #[serde(with = "Since::<11>")]
     pub is_sole_replica: bool,
+    /// That of the service when the task was created.
+    #[serde(with = "Since::<14>")]
+    pub deployment: Deployment,
+    /// The node keeps the paths that the image declares as `VOLUME` in named volumes.
+    #[serde(with = "Since::<14>")]
+    pub keeps_image_volumes: bool,
+    /// Set if the task's data fails over automatically, or if it is the only writer to shared storage.
+    #[serde(with = "Since::<14>")]
+    pub standby_lease: Option<StandbyLease>,
+    /// Extends the lease of a scheduled run, which has `on_disconnect=stop`.
+    #[serde(with = "Since::<14>")]
+    pub run_stop_after: Option<Span>,
 }
 
 impl Task {
@@ -103,17 +118,26 @@ impl Task {
     /// [`Self::container_name`].
     #[must_use]
     pub fn display_name(&self) -> String {
-        let labels = &self.spec.container.labels;
-        let Some((project, service)) = project_and_service(labels) else {
+        let ContainerSpec { labels, options, .. } = &self.spec.container;
+        let (true, Some((project, service))) =
+            (options.kind.is_compose(), project_and_service(labels))
+        else {
             return self.container_name();
         };
-        match label::CONTAINER_NAME.get(labels) {
-            Some(name) => name.to_owned(),
-            None if self.kind().is_one_off() => {
-                format!("{project}-{service}-run-{:.12}", self.id.to_string())
-            }
-            None => format!("{project}-{service}-{}", self.slot_or_node()),
+        if !options.name.is_empty() {
+            options.name.clone()
+        } else if options.kind.is_one_off() {
+            format!("{project}-{service}-run-{:.12}", self.id.to_string())
+        } else {
+            format!("{project}-{service}-{}", self.slot_or_node())
         }
+    }
+
+    /// The `container_name` that the file had when the task was created.
+    #[must_use]
+    pub fn declared_name(&self) -> Option<&str> {
+        let names = [&self.spec.container.options.name, &self.deployment.container_name];
+        names.into_iter().map(String::as_str).find(|name| !name.is_empty())
     }
 
     /// Whether the task is confined to its internal networks.
@@ -164,7 +188,10 @@ impl Task {
         if self.kind().is_compose() {
             self.add_compose_labels(&mut labels);
         }
-        label::CONTAINER_NAME.copy(&self.service_labels, &mut labels);
+        match self.declared_name() {
+            Some(name) => label::CONTAINER_NAME.set(&mut labels, name),
+            None => label::CONTAINER_NAME.remove(&mut labels),
+        }
         labels.extend(swarm.map(|(key, value)| (format!("com.docker.swarm.{key}"), value)));
         labels
     }

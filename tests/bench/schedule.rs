@@ -91,6 +91,7 @@ impl Harness {
             stopped: false,
             schedule: None,
             data_guards: Default::default(),
+            deployment: Default::default(),
             task: TaskSpec {
                 container,
                 resources,

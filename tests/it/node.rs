@@ -319,6 +319,17 @@ impl Node {
         self.api("/info?skipNodeWarnings=1")
     }
 
+    /// Updates a service through the API, with the spec that `change` makes of the current one.
+    pub(crate) fn edit_service(&self, name: &str, change: impl FnOnce(&mut serde_json::Value)) {
+        let mut service = self.api(&format!("/services/{name}"));
+        change(&mut service["Spec"]);
+        let version = &service["Version"]["Index"];
+        let url = format!("http://skep/services/{name}/update?version={version}");
+        let mut curl = self.command("curl");
+        curl.args(["-fsS", "--json", &service["Spec"].to_string(), &url, "--unix-socket"]);
+        run_checked(curl.arg(self.socket()));
+    }
+
     /// The response body of a GET. Tests poll with this, and a curl process per poll would use more
     /// CPU than the daemon. HTTP/1.0 rules out chunked responses.
     pub(crate) fn api_get(&self, path: &str) -> io::Result<String> {

@@ -8,7 +8,6 @@ use skep_model::compose_labels::parse_ports;
 use skep_model::engine::container::{
     EndpointIpam, EndpointSettings, NetworkSettings, PortBinding, PortMap, SummaryPort,
 };
-use skep_model::label;
 use skep_model::network::{GWBRIDGE, HOST, Network};
 use skep_model::service::PublishMode;
 use skep_model::task::Task;
@@ -20,7 +19,7 @@ const EXPOSED_PORTS_MAX: usize = 1_024;
 
 /// The ports of the image, of `expose` and of the service, such as `80/tcp`.
 pub(super) fn exposed_ports(task: &Task, image_ports: &[String]) -> Vec<String> {
-    let entries = label::EXPOSE.get(&task.spec.container.labels).unwrap_or_default();
+    let entries = &task.spec.container.options.expose;
     let declared = entries
         .iter()
         .filter_map(|entry| parse_ports(entry))

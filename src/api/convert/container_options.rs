@@ -47,6 +47,10 @@ pub(super) fn parse(spec: &json::ContainerSpec) -> Result<ContainerOptions, ApiE
         apparmor_profile: apparmor_profile.to_owned(),
         keep_unhealthy: spec.keep_unhealthy,
         await_attach: spec.await_attach,
+        kind: spec.kind,
+        name: spec.name.clone(),
+        expose: spec.expose.clone(),
+        recreations: spec.recreations,
         console_size: spec.console_size[..].try_into().ok(),
         // `egress` decides this, because the default depends on the cluster.
         restrict_egress: false,
@@ -136,6 +140,10 @@ pub(super) fn to_json(spec: &ContainerSpec) -> json::ContainerSpec {
         cpu_shares: super::int(options.cpu_shares),
         keep_unhealthy: options.keep_unhealthy,
         await_attach: options.await_attach,
+        kind: options.kind,
+        name: options.name.clone(),
+        expose: options.expose.clone(),
+        recreations: options.recreations,
         console_size: options.console_size.into_iter().flatten().collect(),
         ..json::ContainerSpec::default()
     }
@@ -270,16 +278,16 @@ mod tests {
     }
 
     #[test]
-    fn an_update_without_labels_keeps_the_claims_of_binds_that_stay() {
+    fn an_update_without_a_deployment_keeps_the_claims_of_binds_that_stay() {
         let bind = |source| json!({"Mounts": [{"Type": "bind", "Source": source, "Target": "/d"}]});
         let mut current = parse(request(bind("/srv/data"), &[], &[])).unwrap();
-        current.labels.insert("skep.data.bind.0".to_owned(), "/srv/data".to_owned());
+        current.deployment.data.binds = vec!["/srv/data".into()];
         for (source, expected) in [("/srv/data/", Some("/srv/data")), ("/srv/other", None)] {
             let body = request(bind(source), &[], &[]);
             let mut spec = serde_json::from_value(body.clone()).unwrap();
             let sent = serde_json::from_value(body).unwrap();
             extensions::preserve(&mut spec, &sent, &current, ApiVersion(46));
-            assert_eq!(spec.labels.get("skep.data.bind.0").map(String::as_str), expected);
+            assert_eq!(spec.deployment.data.binds.first().map(|it| it.as_str()), expected);
         }
     }
 

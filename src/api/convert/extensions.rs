@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use skep_model::compose_labels::has_compose_labels;
 use skep_model::data_name::DataName;
 use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::extensions::{PortExtensions, ServiceExtensions};
 use skep_model::engine::service::{self as json, PortConfig};
-use skep_model::local_data::DataLabels;
 use skep_model::network::Network;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::ServiceSpec;
@@ -40,8 +40,10 @@ pub(crate) fn preserve(
     current: &ServiceSpec,
     version: ApiVersion,
 ) {
-    preserve_bind_claims(request, current);
     let current = super::service::spec(current, API_VERSION);
+    if sent.deployment.is_none() {
+        preserve_deployment(request, &current);
+    }
     request.stopped = sent.stopped.unwrap_or(current.stopped);
     request.schedule = sent.schedule.clone().unwrap_or(current.schedule);
     if sent.time_zone.is_none() && !request.schedule.is_empty() {
@@ -61,6 +63,10 @@ pub(crate) fn preserve(
     if let (Some(new), Some(old)) = (&mut new.container_spec, old.container_spec) {
         preserve_newer_fields(new, &old, version);
         sent.task_template.container_spec.preserve(new, old);
+        // `docker stack deploy` has taken the service over from its Compose project.
+        if sent.task_template.container_spec.kind.is_none() && !has_compose_labels(&new.labels) {
+            (new.kind, new.name, new.expose) = Default::default();
+        }
     }
     if let Some(endpoint) = &mut request.endpoint_spec {
         let old = current.endpoint_spec.unwrap_or_default().ports;
@@ -68,22 +74,19 @@ pub(crate) fn preserve(
     }
 }
 
-/// Keeps a service with the host paths that it still mounts. `docker stack deploy` replaces all
-/// labels, and with them the claims.
-fn preserve_bind_claims(request: &mut json::ServiceSpec, current: &ServiceSpec) {
-    let Some(container) = &request.task_template.container_spec else { return };
-    if !DataLabels::read(&request.labels).binds.is_empty() {
-        return;
-    }
-    let is_mounted = |path: &DataName| {
-        container.mounts.iter().any(|mount| {
-            let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
-            let source = driver.and_then(|it| it.options.get("device")).unwrap_or(&mount.source);
-            source.starts_with('/') && clean_path(source) == path.as_str()
-        })
-    };
-    let binds = DataLabels::read(&current.labels).binds.into_iter().filter(is_mounted).collect();
-    DataLabels { binds, ..DataLabels::default() }.write(&mut request.labels);
+/// Keeps the deployment, apart from the claims on host paths that the request no longer mounts.
+fn preserve_deployment(request: &mut json::ServiceSpec, current: &json::ServiceSpec) {
+    let mut deployment = current.deployment.clone();
+    deployment.data.binds.retain(|path| mounts_path(request, path) || !mounts_path(current, path));
+    request.deployment = deployment;
+}
+
+fn mounts_path(spec: &json::ServiceSpec, path: &DataName) -> bool {
+    spec.task_template.container_spec.iter().flat_map(|it| &it.mounts).any(|mount| {
+        let driver = mount.volume_options.as_ref().and_then(|it| it.driver_config.as_ref());
+        let source = driver.and_then(|it| it.options.get("device")).unwrap_or(&mount.source);
+        source.starts_with('/') && clean_path(source) == path.as_str()
+    })
 }
 
 /// Keeps the fixed address on each network that `request` names by its ID or its name.

@@ -10,7 +10,7 @@ use skep_model::engine::container_spec::{
     CONTAINER_USER, ConfigReference, FileTarget, SecretReference,
 };
 use skep_model::engine::payload::PayloadSpec;
-use skep_model::payload::{FileRef, PayloadKind};
+use skep_model::payload::{Annotations, FileRef, PayloadKind};
 
 use super::validate::invalid;
 use crate::errors::ApiError;
@@ -42,7 +42,7 @@ pub(crate) fn parse(kind: PayloadKind, spec: PayloadSpec) -> Result<Payload, Api
     let data = base64::decode(&spec.data).ok_or_else(not_base64)?;
     Ok(Payload {
         name: spec.name,
-        labels: spec.labels,
+        annotations: Annotations { labels: spec.labels, version_of: spec.version_of },
         data,
         templating,
         as_written: Default::default(),

@@ -102,6 +102,7 @@ pub(super) fn normalised_spec(spec: &ServiceSpec) -> json::ServiceSpec {
         stopped: spec.stopped,
         schedule: spec.schedule.as_ref().map(|it| it.expression.clone()).unwrap_or_default(),
         time_zone: spec.schedule.as_ref().map(|it| it.zone.clone()).unwrap_or_default(),
+        deployment: spec.deployment.clone().into(),
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use skep_base::time::Span;
 use skep_daemon::engine::node::zone_rule;
+use skep_model::deployment::Deployment;
 use skep_model::engine::Driver;
 use skep_model::engine::service as json;
 use skep_model::engine::task as task_json;
@@ -57,6 +58,8 @@ pub(crate) fn parse(
         stopped: spec.stopped,
         schedule: schedule(spec.schedule, spec.time_zone)?,
         data_guards: Default::default(),
+        deployment: Deployment::try_from(spec.deployment)
+            .map_err(|bad| invalid(bad.to_string()))?,
     };
     parsed.validate_request().map_err(|bad| invalid(bad.to_string()))
 }

@@ -86,6 +86,7 @@ fn service_of(tasks: &[Arc<Task>], id: ServiceId) -> Option<Arc<Service>> {
         stopped: false,
         schedule: None,
         data_guards: Default::default(),
+        deployment: task.deployment.clone(),
     };
     let (previous_spec, update_status, job, vips) = <_>::default();
     let (meta, spec_version, ports) = (task.meta, task.spec_version, task.ports.clone());

@@ -10,9 +10,9 @@ use skep_logic::command::Command;
 use skep_logic::view::View;
 use skep_model::as_written::AsWritten;
 use skep_model::engine::payload::{self as json, PayloadComparison};
-use skep_model::engine::{Created, Driver, Labels, Version};
+use skep_model::engine::{Created, Driver, Version};
 use skep_model::object::Meta;
-use skep_model::payload::PayloadKind;
+use skep_model::payload::{Annotations, PayloadKind};
 use skep_model::problem::Details;
 
 use crate::convert::as_written;
@@ -31,7 +31,7 @@ struct PayloadRef<'a> {
     id: Id,
     meta: &'a Meta,
     name: &'a str,
-    labels: &'a Labels,
+    annotations: &'a Annotations,
     data: &'a [u8],
     templating: bool,
     as_written: &'a AsWritten,
@@ -49,7 +49,7 @@ pub(super) fn list(
         filters.prefix("id", &it.id.to_string())
             && filters.prefix("name", it.name)
             && filters.exact("names", it.name)
-            && filters.labels("label", it.labels)
+            && filters.labels("label", &it.annotations.labels)
     });
     Ok(Reply::json(&matching.map(|it| to_json(kind, it)).collect::<Vec<_>>()))
 }
@@ -80,7 +80,7 @@ pub(super) fn create(
         warnings = as_written::with_level_warning(&view, vec![warning]);
     }
     // The manager checks this too, but a follower cannot forward a request of any size.
-    kind.check_data(&new.data, &new.labels).map_err(invalid)?;
+    kind.check_data(&new.data, &new.annotations.labels).map_err(invalid)?;
     let command = match kind {
         PayloadKind::Secret => Command::CreateSecret(new),
         PayloadKind::Config => Command::CreateConfig(new),
@@ -112,12 +112,16 @@ pub(super) fn update(
     if new.name != old.name || !(omits_content || same_data && new.templating == old.templating) {
         return Err(invalid("only updates to Labels are allowed"));
     }
-    let labels = new.labels;
+    let annotations = Annotations { labels: new.annotations.labels, ..old.annotations.clone() };
     // `docker stack deploy` updates every secret and config of its file, changed or not.
-    if labels != *old.labels || version != old.meta.version {
+    if annotations != *old.annotations || version != old.meta.version {
         engine.command(match kind {
-            PayloadKind::Secret => Command::LabelSecret { id: SecretId(old.id), version, labels },
-            PayloadKind::Config => Command::LabelConfig { id: ConfigId(old.id), version, labels },
+            PayloadKind::Secret => {
+                Command::LabelSecret { id: SecretId(old.id), version, annotations }
+            }
+            PayloadKind::Config => {
+                Command::LabelConfig { id: ConfigId(old.id), version, annotations }
+            }
         })?;
     }
     Ok(Reply::empty(200))
@@ -154,7 +158,7 @@ fn all(view: &View, kind: PayloadKind) -> Vec<PayloadRef<'_>> {
                 id: it.id.0,
                 meta: &it.meta,
                 name: &it.name,
-                labels: &it.labels,
+                annotations: &it.annotations,
                 data: &it.data,
                 templating: it.templating,
                 as_written: &it.as_written,
@@ -183,7 +187,8 @@ fn to_json(kind: PayloadKind, it: PayloadRef<'_>) -> json::Payload {
         updated_at: it.meta.updated.to_string(),
         spec: json::PayloadSpec {
             name: it.name.to_owned(),
-            labels: it.labels.clone(),
+            labels: it.annotations.labels.clone(),
+            version_of: it.annotations.version_of.clone(),
             data: match kind {
                 PayloadKind::Secret => String::new(),
                 PayloadKind::Config => base64::encode(it.data),

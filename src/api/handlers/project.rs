@@ -13,12 +13,13 @@ use skep_logic::project::Project;
 use skep_logic::view::View;
 use skep_model::compose_labels;
 use skep_model::data_name::DataName;
+use skep_model::deployment::RestoredTag;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::SavedService;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::task::Placement;
+use skep_model::kind::ServiceKind;
 use skep_model::label;
-use skep_model::label::RestoredTag;
 use skep_model::problem::Problem;
 use skep_model::project_record::RemovedService;
 use skep_model::revision::{RevisionsSwap, UPDATE_LOCK_PREFIX, lock_name};
@@ -135,8 +136,7 @@ fn restored_service(
     compose_labels::mark(&mut labels, project, &key, false);
     label::STACK.set(&mut labels, project);
     label::FILE_IMAGE.set(&mut labels, &file_image);
-    label::RESTORED
-        .set(&mut labels, if is_tag_shared { RestoredTag::Shared } else { RestoredTag::Own });
+
     Ok(RemovedService {
         name: format!("{project}_{key}"),
         image,
@@ -147,6 +147,8 @@ fn restored_service(
         })?,
         labels,
         has_outside_data: false,
+        kind: ServiceKind::Compose,
+        restored: Some(if is_tag_shared { RestoredTag::Shared } else { RestoredTag::Own }),
     })
 }
 

@@ -6,6 +6,7 @@ use skep_logic::command::Command;
 use skep_logic::command::CommandError;
 use skep_logic::view::View;
 use skep_model::engine::container_spec::ContainerSpec;
+use skep_model::engine::deployment::Deployment;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::TaskSpec;
 use skep_model::project_record::{
@@ -28,11 +29,12 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let mut removed =
         find(&view, request.query.text("project"))?.map(|it| it.1.removed).unwrap_or_default();
     removed.retain(|old| view.services.iter().all(|it| it.spec.name.as_str() != old.name));
-    let spec = |RemovedService { name, image, placement, labels, .. }| {
-        let container_spec = Some(ContainerSpec { image, ..<_>::default() });
+    let spec = |RemovedService { name, image, placement, labels, kind, restored, .. }| {
+        let container_spec = Some(ContainerSpec { image, kind, ..<_>::default() });
         let placement = Some(convert::container::placement(&placement));
         let task_template = TaskSpec { container_spec, placement, ..<_>::default() };
-        ServiceSpec { name, labels, task_template, ..<_>::default() }
+        let deployment = Deployment { restored, ..<_>::default() };
+        ServiceSpec { name, labels, task_template, deployment, ..<_>::default() }
     };
     Ok(Reply::json(&Vec::from_iter(removed.into_iter().map(spec))))
 }

@@ -11,7 +11,7 @@ use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
 use skep_model::problem::Details;
-use skep_model::service::{DataGuards, RESTRICT_EGRESS_LEVEL, Service, TaskSpec};
+use skep_model::service::{DataGuards, MountKind, RESTRICT_EGRESS_LEVEL, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
 use super::{registry_auth, service_adoption, service_data, service_image, service_plan};
@@ -202,13 +202,20 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
 /// Refuses settings with which every task would be rejected. An error that the `current` spec has
 /// too is allowed, so that a service that an older release accepted can still be scaled or stopped.
 fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiError> {
-    let error_of = |task| check_task_spec(task).err();
+    let error_of = |task| check_task_spec(task).and_then(|()| check_volume_labels(task)).err();
     match error_of(next) {
         Some(error) if current.and_then(error_of).as_ref() != Some(&error) => {
             Err(ApiError::invalid(error))
         }
         _ => Ok(()),
     }
+}
+
+fn check_volume_labels(task: &TaskSpec) -> Result<(), String> {
+    task.container.mounts.iter().try_for_each(|mount| match &mount.kind {
+        MountKind::Volume { labels, .. } => super::volume::check_labels(labels),
+        _ => Ok(()),
+    })
 }
 
 /// The feature level that a client needs to send the service's spec back whole. The data guards do

@@ -17,7 +17,7 @@ use skep_daemon::engine::Engine;
 use skep_logic::images::ImageCopy;
 use skep_logic::images::tags::{self as loaded_tags, Choice};
 use skep_logic::view::View;
-use skep_model::compose_labels::mark_recreated;
+
 use skep_model::engine::task::{Platform, TaskSpec};
 use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
@@ -282,7 +282,7 @@ fn force_update_if_image_changed(
             template.force_update = template.force_update.wrapping_add(1);
         }
         if service.spec.keeps_containers() {
-            mark_recreated(&mut template.container_spec.as_mut()?.labels);
+            template.container_spec.as_mut()?.mark_recreated();
         }
         let unchanged = unchanged?;
         return Some(format!(

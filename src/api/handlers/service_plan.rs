@@ -2,8 +2,9 @@
 
 use skep_daemon::engine::Engine;
 use skep_logic::view::View;
+use skep_model::deployment::DataPlan;
+use skep_model::engine::deployment as json;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::service::{Mount, MountKind, ServiceSpec};
 use skep_model::spec_check::ValidSpec;
@@ -12,7 +13,7 @@ use super::{cluster_volume, deploy_plan};
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
 
-/// Claims the new bind sources of a service, and returns its spec with the labels that list them.
+/// Claims the new bind sources of a service, and returns its spec with the plan that lists them.
 ///
 /// # Errors
 /// If the service would start without data that exists, or on any one of several copies.
@@ -42,9 +43,8 @@ pub(super) fn claim_data(
             return Err(ApiError::new(409, result.details.of(text)));
         }
         warnings.extend(result.warnings.iter().map(|text| result.details.of(text)));
-        let planned = label::of_data_plan(&spec.labels);
-        spec.labels.retain(|key, _| !planned.contains_key(key));
-        DataLabels::read(&result.labels).write(&mut spec.labels);
+        let json::DataPlan { binds, group, constraints, .. } = result.data.clone();
+        spec.deployment.data = DataPlan { binds, group, constraints, ..DataPlan::default() };
     }
     let spec = spec.validate().map_err(|error| ApiError::invalid(error.to_string()))?;
     for claim in plan.claims {
@@ -57,8 +57,8 @@ pub(super) fn claim_data(
 /// on its bind sources.
 fn needs_plan(current: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     let known = Vec::from_iter(current.into_iter().flat_map(sources));
-    let unpins = label::SHARED_BINDS.get(&new.labels) == Some(true)
-        && !DataLabels::read(&new.labels).binds.is_empty();
+    let unpins =
+        label::SHARED_BINDS.get(&new.labels) == Some(true) && !new.deployment.data.binds.is_empty();
     unpins || sources(new).any(|source| !known.contains(&source))
 }
 

@@ -15,8 +15,10 @@ use skep_logic::volume_usage;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume as json;
 use skep_model::event::{Event, Kind, Scope};
+use skep_model::label;
 use skep_model::local_volume::Volume;
 use skep_model::problem::Problem;
+use skep_model::service::Labels;
 use skep_model::volume::is_anonymous;
 
 use super::container;
@@ -105,6 +107,14 @@ fn data_name(request: &ApiRequest<'_>) -> Result<DataName, ApiError> {
     }
 }
 
+/// Refuses the label with which a node marks the volume of an image's `VOLUME` path.
+pub(super) fn check_labels(labels: &Labels) -> Result<(), String> {
+    if label::IMAGE_PATH.is_set(labels) {
+        return Err(format!("only skep sets the volume label {}: remove it", label::IMAGE_PATH));
+    }
+    Ok(())
+}
+
 /// `POST /volumes/create`. Returns the existing volume if the name is taken.
 pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let body: json::VolumeCreate = request.json()?;
@@ -114,6 +124,7 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
             body.driver, body.driver
         )));
     }
+    check_labels(&body.labels).map_err(ApiError::invalid)?;
     let name = DataName::new(if body.name.is_empty() { random_name()? } else { body.name });
     let is_new = find_volume(engine, &name).is_err();
     let created = engine.volume_create(&name, &body.labels, &body.driver_opts)?;

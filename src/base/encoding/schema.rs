@@ -98,10 +98,40 @@ impl<const LEVEL: u32> Since<LEVEL> {
         value: &T,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        let pass = PASS.get();
-        PASS.set(Pass { needed: pass.needed.max(LEVEL), ..pass });
+        require(LEVEL);
         value.serialize(serializer)
     }
+}
+
+/// The level that is being read or written. It is `u32::MAX` outside [`encode`] and [`decode`].
+#[must_use]
+pub fn current_level() -> u32 {
+    PASS.get().level
+}
+
+/// What [`encode`] is writing, for a type that has different forms at different levels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// An earlier part of the value needs a higher level, so the encoder will start again.
+    Discarded,
+    /// The bytes have this `level`. Their reader is known to support `reader_level`.
+    Level { level: u32, reader_level: u32 },
+}
+
+#[must_use]
+pub fn target() -> Target {
+    let Pass { level, advisory_limit, needed, .. } = PASS.get();
+    if needed > level {
+        Target::Discarded
+    } else {
+        Target::Level { level, reader_level: advisory_limit }
+    }
+}
+
+/// Makes [`encode`] write the whole value at `level` or a higher one.
+pub fn require(level: u32) {
+    let pass = PASS.get();
+    PASS.set(Pass { needed: pass.needed.max(level), ..pass });
 }
 
 /// An encoded value.

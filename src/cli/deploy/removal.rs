@@ -5,7 +5,6 @@ use skep_model::engine::network::NetworkResource;
 use skep_model::engine::payload::Payload;
 use skep_model::engine::service::Service;
 use skep_model::engine::volume::BindClaim;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 
 use super::cluster;
@@ -35,7 +34,7 @@ impl Removal {
     }
 
     pub(crate) fn of_service(Service { id, spec, .. }: &Service) -> Self {
-        let mut binds = DataLabels::read(&spec.labels).binds;
+        let mut binds = spec.deployment.data.binds.clone();
         binds.retain(|_| spec.kind().is_one_off() || spec.kind().is_standalone());
         let resources = containers(spec);
         Self { binds, resources, ..Self::new("service", spec.name.clone(), id.clone()) }

@@ -49,13 +49,17 @@ pub(crate) fn containers(spec: &ServiceSpec) -> Vec<Resource> {
     let (Some(count), Some(project)) = (count, stack_of(&spec.labels)) else {
         return vec![Resource::new("service", &spec.name)];
     };
-    let mut labels = spec.task_template.container_spec.iter().map(|container| &container.labels);
-    let own_name = labels.find_map(|labels| label::CONTAINER_NAME.get(labels));
-    let name = |slot| match own_name.or_else(|| label::CONTAINER_NAME.get(&spec.labels)) {
+    let name = |slot| match declared_name(spec) {
         Some(name) => name.to_owned(),
         None => format!("{project}-{}-{slot}", key_of(spec)),
     };
     (1..=count).map(|slot| Resource::new("container", &name(slot))).collect()
+}
+
+/// The file's `container_name`.
+pub(crate) fn declared_name(spec: &ServiceSpec) -> Option<&str> {
+    let own = spec.task_template.container_spec.iter().map(|container| &container.name);
+    own.chain([&spec.deployment.container_name]).map(String::as_str).find(|name| !name.is_empty())
 }
 
 /// The dependencies that `compose up` has recorded.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use skep_model::label;
 use skep_model::network::Subnet;
 
 use super::Scope;
@@ -53,8 +52,8 @@ pub(super) fn reserve(scope: &Scope<'_>, services: &mut [Service]) {
         let addresses = service.entries_at("networks").filter_map(|it| it.1.str_at("ipv4_address"));
         owners.extend(addresses.map(|it| (it.to_owned(), key.as_str())));
     }
-    let list = Vec::from_iter(owners.keys().filter_map(|address| address.parse().ok()));
-    for service in services.iter_mut().filter(|_| !list.is_empty()) {
-        label::RESERVED_ADDRESSES.set(&mut service.spec.labels, list.clone());
+    let list = Vec::from_iter(owners.keys().filter(|it| it.parse::<Ipv4Addr>().is_ok()).cloned());
+    for service in services {
+        service.spec.deployment.reserved_addresses.clone_from(&list);
     }
 }

@@ -8,7 +8,6 @@ use skep_model::engine::container_spec::{
     ContainerSpec, DeviceMapping, DnsConfig, HealthConfig, Privileges, Ulimit,
 };
 use skep_model::image::reference::Reference;
-use skep_model::label;
 use skep_model::service::HOST_GATEWAY;
 
 use super::field::Field;
@@ -57,9 +56,12 @@ pub(super) fn translate(scope: &Scope<'_>, service: &Field<'_>) -> ContainerSpec
     };
     let ulimits = service.get("ulimits").map(|it| it.entries()).unwrap_or_default();
     let mut sysctls = service.text_map("sysctls");
+    let (name, expose) = name_and_exposed_ports(scope, service);
     ContainerSpec {
         image: image(service),
         labels: labels(scope, service),
+        name,
+        expose,
         command,
         args,
         hostname: hostname(scope, service, &mut sysctls),
@@ -104,7 +106,7 @@ fn environment(scope: &Scope<'_>, service: &Field<'_>) -> Vec<String> {
 }
 
 fn labels(scope: &Scope<'_>, service: &Field<'_>) -> Labels {
-    let mut labels = scope.labels(Some(service));
+    let labels = scope.labels(Some(service));
     if scope.defaults == Defaults::Swarm {
         let is_route =
             |(key, value): (&String, &String)| key.starts_with("traefik.") && value != "false";
@@ -114,17 +116,17 @@ fn labels(scope: &Scope<'_>, service: &Field<'_>) -> Labels {
                  up', or move them to deploy.labels and use its swarm provider",
             );
         }
-        return labels;
-    }
-    let exposed: Vec<_> = service.list("expose").iter().filter_map(exposed_ports).collect();
-    let name = service.text("container_name").unwrap_or_default();
-    if !exposed.is_empty() {
-        label::EXPOSE.set(&mut labels, exposed);
-    }
-    if !name.is_empty() {
-        label::CONTAINER_NAME.set(&mut labels, &name);
     }
     labels
+}
+
+/// The containers of a stack have neither.
+fn name_and_exposed_ports(scope: &Scope<'_>, service: &Field<'_>) -> (String, Vec<String>) {
+    if scope.defaults == Defaults::Swarm {
+        return Default::default();
+    }
+    let exposed = service.list("expose").iter().filter_map(exposed_ports).collect();
+    (service.text("container_name").unwrap_or_default(), exposed)
 }
 
 fn exposed_ports(entry: &Field<'_>) -> Option<String> {

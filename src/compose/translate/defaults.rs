@@ -19,8 +19,8 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
     // A job's slots start at 0, so the names of its container and volumes cannot
     // be derived from the slot.
     if spec.mode.replicated_job.as_ref().is_some_and(|job| job.total_completions <= Some(1)) {
-        if !label::CONTAINER_NAME.is_set(&container.labels) {
-            label::CONTAINER_NAME.set(&mut container.labels, &format!("{}-{key}-1", scope.stack));
+        if container.name.is_empty() {
+            container.name = format!("{}-{key}-1", scope.stack);
         }
         for mount in &mut container.mounts {
             mount.source = mount.source.replace("{{.Task.Slot}}", "1");
@@ -42,11 +42,9 @@ pub(super) fn apply_compose(scope: &Scope<'_>, key: &str, service: &mut Service)
     restart.delay.get_or_insert(RestartPolicy::COMPOSE_DELAY.as_nanos().cast_signed());
 }
 
-/// Adds the label with which `container_name` resolves after a `stack deploy`.
+/// Records `container_name`, so that it resolves after a `stack deploy`.
 pub(super) fn apply_swarm(field: &Field<'_>, service: &mut Service) {
-    if let Some(name) = field.text("container_name").filter(|name| !name.is_empty()) {
-        label::CONTAINER_NAME.set(&mut service.spec.labels, &name);
-    }
+    service.spec.deployment.container_name = field.text("container_name").unwrap_or_default();
 }
 
 /// A file counts as written for Docker Compose if its `deploy` sections only set resources.

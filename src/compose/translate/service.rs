@@ -43,7 +43,7 @@ pub(super) fn translate_all(scope: &Scope<'_>) -> Vec<Service> {
         service.spec.task_template.networks = attachments;
         service.depends_on = depends_on;
         if scope.defaults == Defaults::Compose {
-            super::hooks::add_labels(field, &mut service.spec.labels);
+            super::hooks::record(field, &mut service.spec.deployment);
             // `up` reads this key from the project.
             field.get("attach");
             defaults::apply_compose(scope, key, &mut service);
@@ -85,7 +85,6 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
     let is_job = mode.replicated_job.is_some() || mode.global_job.is_some();
     let rollout = |key| deploy::update_config(&deploy.as_ref()?.get(key)?, is_job);
     let on_disconnect = extensions.and_then(|it| it.choice("on_disconnect", &["keep", "stop"]));
-    standbys.add_labels(&mut labels);
     let endpoint_mode =
         deploy.as_ref().and_then(|it| it.choice("endpoint_mode", &["vip", "dnsrr"]));
     let restart_policy = deploy::restart_policy(field, is_job, scope.defaults);
@@ -106,6 +105,7 @@ fn translate(scope: &Scope<'_>, field: &Field<'_>, key: &str, is_job: bool) -> S
         },
         mode,
         update_config,
+        deployment: standbys.deployment(),
         schedule,
         time_zone,
         rollback_config: rollout("rollback_config"),

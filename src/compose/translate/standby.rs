@@ -1,11 +1,9 @@
 //! `x-skep.standby` of a volume or a mount.
 
-use skep_base::time::Span;
 use skep_model::data_name::DataName;
+use skep_model::engine::deployment::Deployment;
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
-use skep_model::label;
 use skep_model::protocol::delivery::clean_path;
-use skep_model::service::Labels;
 use skep_model::standby::Settings;
 
 use super::field::Field;
@@ -34,13 +32,14 @@ impl Standbys {
         }
     }
 
-    /// The labels with the excluded mounts, and the one that gives the service's first task its lease.
-    pub(super) fn add_labels(&self, labels: &mut Labels) {
-        let delay = self.requested.iter().filter_map(|it| it.request.settings.failover_after).min();
-        if let Some(nanos) = delay {
-            label::FAILOVER_AFTER.set(labels, Span::from_nanos(nanos));
+    /// A deployment with the excluded mounts, and the delay that gives the first task its lease.
+    pub(super) fn deployment(&self) -> Deployment {
+        let delays = self.requested.iter().filter_map(|it| it.request.settings.failover_after);
+        Deployment {
+            failover_after: delays.min(),
+            standby_excluded: self.excluded.clone(),
+            ..Deployment::default()
         }
-        label::STANDBY_EXCLUDED.add(labels, &self.excluded);
     }
 }
 

@@ -78,7 +78,7 @@ fn a_failover_delay_becomes_a_label_and_leaves_on_disconnect_alone() {
     check(
         "",
         &[
-            (keys, "Labels/skep.standby.failover-after", json!("2m0s")),
+            (keys, "Deployment/FailoverAfter", json!(120_000_000_000_u64)),
             (keys, "TaskTemplate/OnDisconnect", Value::Null),
         ],
     );

@@ -14,7 +14,6 @@ use skep_logic::worker::{Containers, LocalCommand};
 use skep_model::engine::stats::Stats;
 use skep_model::engine::usage::ContainerUsage;
 use skep_model::host_error::HostError;
-use skep_model::local_data::DataLabels;
 use skep_model::process::Process;
 use skep_model::protocol::peer::{ExecRequest, LogsRequest};
 use skep_model::service::TaskSpec;
@@ -170,7 +169,7 @@ impl LocalContainer<'_> {
         let inputs = ContainerInputs {
             container: details.spec,
             lasting_id: task.container,
-            claimed_binds: DataLabels::read(&task.service_labels).binds,
+            claimed_binds: task.deployment.data.binds.clone(),
             image: ImageView { lowerdirs, ..ImageView::default() },
             ..ContainerInputs::default()
         };

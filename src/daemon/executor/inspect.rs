@@ -57,7 +57,7 @@ impl ContainerDetails {
         if spec.hostname.is_empty() {
             spec.hostname = super::task_net::default_hostname(task, &host.net);
         }
-        let kept = config.volumes.iter().filter(|_| task.keeps_image_volumes());
+        let kept = config.volumes.iter().filter(|_| task.keeps_image_volumes);
         spec.mounts.extend(kept.filter_map(|path| task.image_mount(path)));
         let exposed_ports = config.exposed_ports.clone();
         let spec = apply_image(task.container_id(), spec, config);

@@ -4,7 +4,6 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use skep_model::label;
 use skep_model::network::Network;
 use skep_model::problem::Problem;
 use skep_model::service::{Service, ServiceSpec};
@@ -50,7 +49,7 @@ pub(crate) fn vips_after_update(service: &Service, new: &ServiceSpec) -> Vec<Add
 }
 
 pub(crate) fn reserved(spec: &ServiceSpec) -> Vec<Ipv4Addr> {
-    label::RESERVED_ADDRESSES.get(&spec.labels).unwrap_or_default()
+    spec.deployment.reserved_addresses.clone()
 }
 
 /// Gives a new task the addresses that it borrows from its service.

@@ -108,8 +108,15 @@ fn remove_task(id: u128) -> Change {
 fn objects_have_dockers_actions_and_attributes() {
     let (meta, labels, templating) = Default::default();
     let (id, name, data) = (SecretId::new(3), "key".to_owned(), b"hunter2".to_vec());
-    let secret =
-        Secret { as_written: Default::default(), id, meta, name, labels, data, templating };
+    let secret = Secret {
+        as_written: Default::default(),
+        id,
+        meta,
+        name,
+        annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
+        data,
+        templating,
+    };
     let network = fixture::network(4, "front", 24);
     let drain = |node: &mut Node| node.spec.availability = Availability::Drain;
     Harness::running().check(vec![

@@ -5,7 +5,6 @@
 //! but not to the service's spec, and from there on it is claimed like any named volume.
 
 use skep_model::data_name::DataName;
-use skep_model::label;
 use skep_model::local_data::{parse_volume_name, path_volume_name};
 use skep_model::service::{Mode, Service, ServiceSpec};
 use skep_model::task::Task;
@@ -17,12 +16,11 @@ pub(crate) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {
     spec.may_keep_image_volumes() && spec.mode == Mode::Replicated { replicas: 1 }
 }
 
-/// A new task with the image volumes of its slot. A label says whether its node keeps further ones.
+/// A new task with the image volumes of its slot. It records whether its node keeps further ones.
 pub(crate) fn next_task(catalog: &Catalog<'_>, service: &Service, slot: u64) -> Task {
     let (spec, mut task) = (&service.spec, sample_task(service, slot));
     if spec.may_keep_image_volumes() {
-        let keeps = keeps_image_volumes(spec);
-        label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, keeps);
+        task.keeps_image_volumes = keeps_image_volumes(spec);
         claimed(catalog, spec).for_each(|(name, path)| add_mount(&mut task, &name, &path));
         // A service that is scaled to zero gets these volumes back when it starts.
         let is_single = matches!(spec.mode, Mode::Replicated { replicas: ..=1 });
@@ -76,7 +74,7 @@ pub(super) fn imported(catalog: &Catalog<'_>, task: &Task) -> Vec<LocalData> {
             && !is_in_a_spec(catalog, name)
             && catalog.store.tasks_of_service(task.service).all(|it| !has_started(it))
     };
-    let nodes = catalog.store.nodes().take_while(|_| task.keeps_image_volumes());
+    let nodes = catalog.store.nodes().take_while(|_| task.keeps_image_volumes);
     let names = nodes.flat_map(|node| catalog.reports(node.id)).map(|it| &it.name);
     names.filter(is_unused).map(|it| LocalData { name: it.clone(), makes_claim: true }).collect()
 }

@@ -13,8 +13,6 @@
 
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
-use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeState};
 use skep_model::problem::Problem;
@@ -112,7 +110,7 @@ fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Locat
 /// The nodes on which the first task of a group leaves room for the others. Empty without a group.
 pub(crate) fn group_nodes(catalog: &Catalog<'_>, service: &Service) -> Vec<NodeId> {
     // The labels have the constraints of the members that do not exist yet.
-    let constraints = DataLabels::read(&service.spec.labels).constraints;
+    let constraints = service.spec.deployment.data.constraints.clone();
     let group = Group::beside(catalog, service);
     let members = Vec::from_iter(&group.members);
     let is_member = |task: &Task| group.services().any(|member| member.id == task.service);
@@ -199,7 +197,7 @@ impl Group<'_> {
 
 /// The node to which a deploy has pinned the service with a constraint that the user did not write.
 fn pinned_node(catalog: &Catalog<'_>, spec: &ServiceSpec) -> Option<Location> {
-    let node = label::PINNED_NODE.get(&spec.labels)?;
+    let node = spec.deployment.pinned_node?;
     spec.task.placement.constraints.iter().find(|it| **it == format!("node.id=={node}"))?;
 
     let description =

@@ -9,7 +9,6 @@ use skep_base::time::Span;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::lease::Lease;
-use skep_model::local_data::DataLabels;
 use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec};
 use skep_model::task::Task;
 
@@ -72,7 +71,7 @@ fn is_shared_bind(task: &Task, mount: &Mount) -> bool {
     };
     may_hold_data(path.as_str())
         && writes_data_to(&task.spec, &path)
-        && !DataLabels::read(&task.service_labels).binds.contains(&path)
+        && !task.deployment.data.binds.contains(&path)
 }
 
 /// Whether the task has local data, for which a replacement would wait.

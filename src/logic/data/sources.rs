@@ -3,10 +3,10 @@
 
 use skep_base::id::{NodeId, TaskId};
 use skep_model::data_name::DataName;
+use skep_model::deployment::DataPlan;
 use skep_model::host_path::is_configuration_file;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::node::NodeDescription;
 use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
@@ -37,14 +37,14 @@ pub(crate) struct NamedMount<'a> {
     pub name: &'a str,
     labels: &'a Labels,
     pub mount: &'a Mount,
-    container_labels: &'a Labels,
+    service_kind: ServiceKind,
 }
 
 /// The named volumes that a task spec mounts.
 pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'_>> {
     spec.container.mounts.iter().filter_map(|mount| match &mount.kind {
         MountKind::Volume { name, labels, .. } if !name.is_empty() => {
-            Some(NamedMount { name, labels, mount, container_labels: &spec.container.labels })
+            Some(NamedMount { name, labels, mount, service_kind: spec.container.options.kind })
         }
         _ => None,
     })
@@ -53,7 +53,7 @@ pub(crate) fn named_mounts(spec: &TaskSpec) -> impl Iterator<Item = NamedMount<'
 /// The named volumes and the claimed bind sources that a task mounts writable.
 #[must_use]
 pub fn written_data(task: &Task) -> Vec<DataName> {
-    let claimed = DataLabels::read(&task.service_labels).binds;
+    let claimed = &task.deployment.data.binds;
     let mounts = task.spec.container.mounts.iter().filter(|mount| !mount.read_only);
     let binds = mounts.filter_map(Mount::host_path).filter(|path| claimed.contains(path));
     let volumes = named_mounts(&task.spec).filter(|mount| mount.is_writable());
@@ -84,7 +84,7 @@ pub(crate) fn local_data(spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
         .collect();
     if !spec.mode.is_global() {
         let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
-        let claimed = paths.filter(|path| DataLabels::read(&spec.labels).binds.contains(path));
+        let claimed = paths.filter(|path| spec.deployment.data.binds.contains(path));
         data.extend(claimed.map(|name| LocalData { name, makes_claim: true }));
     }
     data
@@ -99,7 +99,7 @@ pub(super) fn shared_data(spec: &ServiceSpec) -> Vec<DataName> {
     let is_shared = |mount: &NamedMount<'_>| {
         !mount.name.contains("{{") && (mount.pins(spec.mode) || mount.is_shared_tmpfs(spec.mode))
     };
-    let DataLabels { binds, group, .. } = DataLabels::read(&spec.labels);
+    let DataPlan { binds, group, .. } = spec.deployment.data.clone();
     let volumes = named_mounts(&spec.task).filter(is_shared).map(|mount| DataName::new(mount.name));
     let namespaces = spec.task.sharing().group_names(&spec.name).map(DataName::new);
     volumes.chain(binds).chain(group).chain(namespaces).collect()
@@ -154,6 +154,10 @@ pub fn sample_task(service: &Service, slot: u64) -> Task {
         container: None,
         standing: <_>::default(),
         is_sole_replica: false,
+        deployment: service.spec.deployment.clone(),
+        keeps_image_volumes: false,
+        standby_lease: None,
+        run_stop_after: None,
     }
 }
 
@@ -251,7 +255,7 @@ impl NamedMount<'_> {
         };
         let is_per_node = actions().any(|action| action.starts_with(".Node."));
         match (replicas > 1 && !self.is_per_slot(), is_per_node) {
-            (true, false) if ServiceKind::of(self.container_labels).is_compose() => Scope::Service,
+            (true, false) if self.service_kind.is_compose() => Scope::Service,
             (true, _) => Scope::Replicas,
             (false, true) => Scope::SlotOnNode,
             (false, false) => Scope::Slot,
@@ -267,7 +271,7 @@ mod tests {
     #[test]
     fn a_global_service_belongs_to_no_group() {
         let mut spec = ServiceSpec { mode: Mode::Global, ..fixture::spec("agent", "image", 1) };
-        DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut spec.labels);
+        spec.deployment.data.binds = vec!["/srv".into()];
         assert!(shared_data(&spec).is_empty());
     }
 }

@@ -132,11 +132,11 @@ impl Manager {
             Command::RemoveNode { id, force } => self.remove_node(request, id, force),
             Command::CreateSecret(new) => self.create_secret(request, *new),
             Command::CreateConfig(new) => self.create_config(request, *new),
-            Command::LabelSecret { id, version, labels } => {
-                self.label_secret(request, id, version, labels)
+            Command::LabelSecret { id, version, annotations } => {
+                self.label_secret(request, id, version, annotations)
             }
-            Command::LabelConfig { id, version, labels } => {
-                self.label_config(request, id, version, labels)
+            Command::LabelConfig { id, version, annotations } => {
+                self.label_config(request, id, version, annotations)
             }
             Command::RemoveSecret { id } => self.remove_secret(request, id),
             Command::RemoveConfig { id } => self.remove_config(request, id),
@@ -286,7 +286,7 @@ impl Manager {
         let replaced = std::mem::replace(&mut service.spec, spec);
         let is_target = !replaced.has_same_definition(&service.spec)
             && !label::REVISION_STEP.is_set(&replaced.labels)
-            && !label::DETACHED.is_set(&replaced.labels);
+            && !replaced.deployment.detached;
         if is_target || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }

@@ -263,7 +263,7 @@ impl SentState {
     fn of(task: &Task) -> Self {
         Self {
             desired: task.desired,
-            keeps_image_volumes: task.keeps_image_volumes(),
+            keeps_image_volumes: task.keeps_image_volumes,
             standing: task.standing,
         }
     }

@@ -4,7 +4,7 @@
 use skep_base::id::{ConfigId, ResourceId, SecretId};
 use skep_model::entry::{Change, Precondition};
 use skep_model::object::{Meta, Object, ObjectId};
-use skep_model::payload::{Config, PayloadKind, Secret, check_name};
+use skep_model::payload::{Annotations, Config, PayloadKind, Secret, check_name};
 use skep_model::problem::Problem;
 use skep_model::resource::{PAYLOAD_BYTES_MAX, Resource};
 use skep_model::service::{ContainerSpec, Labels};
@@ -21,9 +21,9 @@ impl Manager {
             return Err(already_exists("secret", &new.name));
         }
         let id = SecretId::new(self.rng.next_u128());
-        let Payload { name, labels, data, templating, as_written } = new;
+        let Payload { name, annotations, data, templating, as_written } = new;
         let secret =
-            Secret { id, meta: Meta::default(), name, labels, data, templating, as_written };
+            Secret { id, meta: Meta::default(), name, annotations, data, templating, as_written };
         self.create(request, Object::Secret(Box::new(secret)))
     }
 
@@ -33,9 +33,9 @@ impl Manager {
             return Err(already_exists("config", &new.name));
         }
         let id = ConfigId::new(self.rng.next_u128());
-        let Payload { name, labels, data, templating, as_written } = new;
+        let Payload { name, annotations, data, templating, as_written } = new;
         let config =
-            Config { id, meta: Meta::default(), name, labels, data, templating, as_written };
+            Config { id, meta: Meta::default(), name, annotations, data, templating, as_written };
         self.create(request, Object::Config(Box::new(config)))
     }
 
@@ -44,10 +44,10 @@ impl Manager {
         request: Request,
         id: SecretId,
         version: u64,
-        labels: Labels,
+        annotations: Annotations,
     ) -> CommandOutcome {
         let old = self.leader.planned.secret(id).ok_or_else(|| not_found("secret", &id))?;
-        let secret = Secret { labels, ..old.as_ref().clone() };
+        let secret = Secret { annotations, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Secret(id), version);
         check_version(old.meta.version, version)?;
         self.put(request, current, Object::Secret(Box::new(secret)))
@@ -58,10 +58,10 @@ impl Manager {
         request: Request,
         id: ConfigId,
         version: u64,
-        labels: Labels,
+        annotations: Annotations,
     ) -> CommandOutcome {
         let old = self.leader.planned.config(id).ok_or_else(|| not_found("config", &id))?;
-        let config = Config { labels, ..old.as_ref().clone() };
+        let config = Config { annotations, ..old.as_ref().clone() };
         let current = Precondition::Version(ObjectId::Config(id), version);
         check_version(old.meta.version, version)?;
         self.put(request, current, Object::Config(Box::new(config)))
@@ -153,9 +153,11 @@ fn check_version(current: u64, expected: u64) -> Result<(), CommandError> {
 }
 
 fn check_payload(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
-    check_name(&new.name).and_then(|()| kind.check_data(&new.data, &new.labels)).map_err(|text| {
-        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
-    })
+    check_name(&new.name)
+        .and_then(|()| kind.check_data(&new.data, &new.annotations.labels))
+        .map_err(|text| {
+            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
+        })
 }
 
 fn already_exists(kind: &str, name: &str) -> CommandError {

@@ -3,7 +3,6 @@
 
 use skep_base::encoding::schema;
 use skep_base::id::NodeId;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::service::ServiceSpec;
 
@@ -74,7 +73,7 @@ pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), C
     if old.name != new.name {
         return refuse("renaming services is not supported");
     }
-    if !new.stopped && label::DETACHED.is_set(&new.labels) {
+    if !new.stopped && new.deployment.detached {
         return Err(CommandError::Precondition(
             Problem::new(format!(
                 "service {} lacks a network, because a change of addresses was interrupted",

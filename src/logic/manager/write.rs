@@ -266,8 +266,7 @@ fn change_size(change: &Change) -> usize {
 
 /// About how many bytes of state each task of a service takes.
 pub(super) fn spec_bytes(spec: &ServiceSpec) -> u64 {
-    let bytes =
-        256 + encoded_size(&spec.task) + encoded_size(&spec.labels) + encoded_size(&spec.endpoint);
+    let bytes = 256 + encoded_size(&(&spec.task, &spec.labels, &spec.deployment, &spec.endpoint));
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 

@@ -625,8 +625,8 @@ fn a_task_resolves_its_own_service_and_its_replicas() {
     ] {
         let mut caller = local(5, serves, &[], true);
         if is_compose {
-            let labels = &mut Arc::make_mut(&mut caller.task).spec.container.labels;
-            skep_model::compose_labels::mark(labels, "", "", false);
+            let container = &mut Arc::make_mut(&mut caller.task).spec.container;
+            skep_model::fixture::mark_compose(container, "", "", false);
         }
         let put = [database(1, "shop_db", 9), task(NET, 3, 2, other_serves, &[])];
         assert_eq!(resolve_for(&caller, &put, name), [expected], "{case:?}");

@@ -6,7 +6,6 @@
 use skep_base::id::TaskId;
 use skep_base::time::Span;
 use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
-use skep_model::kind::StartMode;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
 
@@ -109,7 +108,7 @@ pub(super) fn finish_creation(tx: &mut Transaction<'_>) {
     let has_ended =
         |it: &Task| it.only_creates() && it.status.state.is_terminal() && !it.is_outdated(service);
     if !service.spec.stopped
-        && StartMode::CreateOnly.last(&service.spec.labels).is_some()
+        && service.spec.deployment.create_only.is_some()
         && tx.tasks_of(service.id).into_iter().filter_map(|id| tx.task(id)).any(has_ended)
     {
         tx.service_mut().spec.stopped = true;
@@ -124,7 +123,7 @@ pub(super) fn is_due_for_removal(
 ) -> bool {
     let service = tx.service();
     let tasks = || tx.store.tasks_of_service(service.id);
-    let has_ended = service.spec.removes_itself()
+    let has_ended = service.spec.deployment.auto_remove
         && tasks().next().is_some()
         && tasks().all(|it| it.status.state.is_terminal());
     let has_status = has_ended && tasks().any(|it| it.has_used_container());

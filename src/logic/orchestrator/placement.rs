@@ -5,7 +5,6 @@
 //! reservations, so that it can be prepared in the meantime ([`handover`]).
 
 use skep_base::id::{NodeId, TaskId};
-use skep_model::label;
 use skep_model::node::{Availability, NodeState};
 use skep_model::problem::Problem;
 use skep_model::service::Mode;
@@ -88,10 +87,10 @@ impl SlotHints {
                 && !previous.is_some_and(|it| should_leave_node(tx, it)));
         let volume_node = previous.filter(|_| writes).and_then(|it| it.node);
         let volume_node = volume_node.map(|node| volumes::node_after_move(tx, task, node));
-        let choice = |task: &Task| label::PREFERRED_NODE.get(&task.service_labels);
+        let choice = |task: &Task| task.deployment.data.preferred_node;
         let is_left =
             |node| previous.is_some_and(|it| it.node == Some(node) && should_leave_node(tx, it));
-        let moves = |task: &Task| label::MOVES.get(&task.service_labels);
+        let moves = |task: &Task| task.deployment.data.moves;
         let is_moved = previous.is_some_and(|it| moves(task).unwrap_or(0) > moves(it).unwrap_or(0));
         // Further replicas spread, and only the user's move overrules a lack of memory.
         let may_follow = |node| {

@@ -315,7 +315,7 @@ impl<'a> Transaction<'a> {
             ..image_volumes::next_task(&self.data, service, slot)
         };
         let is_run = service.spec.schedule.is_some() && task.stops_on_disconnect();
-        task.set_run_lease((is_run && level >= RUN_LEVEL).then_some(RUN_STOP_AFTER));
+        task.run_stop_after = (is_run && level >= RUN_LEVEL).then_some(RUN_STOP_AFTER);
         super::standby::prepare_task(self, &mut task);
         task
     }

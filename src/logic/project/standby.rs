@@ -10,7 +10,6 @@ use skep_model::data_name::DataName;
 use skep_model::engine::project::{LeftOut, ProjectStandby};
 use skep_model::engine::standby::{StandbyRequest, StandbySettings};
 use skep_model::engine::volume::DataStatus;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::project_record::StandbyWish;
 use skep_model::standby::{Phase, Settings, Standby};
@@ -55,10 +54,9 @@ impl<'a> Project<'a> {
     }
 
     fn is_excluded(&self, wish: Option<&StandbyWish>, name: &DataName) -> bool {
-        let labels = self.services.iter().map(|service| &service.spec.labels);
-        let mut in_file = labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels));
+        let mut deployments = self.services.iter().map(|service| &service.spec.deployment);
         wish.is_some_and(|it| it.excluded.contains(name))
-            || in_file.any(|excluded| excluded == *name)
+            || deployments.any(|it| it.standby_excluded.contains(name))
     }
 
     pub(super) fn standby_state(&self) -> ProjectStandby {

@@ -142,7 +142,7 @@ mod tests {
             id,
             meta,
             name,
-            labels,
+            annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
             data,
             templating,
             as_written: Default::default(),

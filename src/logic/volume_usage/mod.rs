@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
-use skep_model::label;
 use skep_model::local_data::parse_volume_name;
 use skep_model::node::Node;
 use skep_model::service::{Mount, Service, ServiceSpec};
@@ -138,7 +137,7 @@ pub fn copies(view: &View) -> Vec<VolumeCopy> {
 pub fn pinned_to(view: &View, node: NodeId) -> BTreeSet<(String, DataName)> {
     let of_task = |catalog: &Catalog<'_>, task: &Task| {
         let spec = &catalog.store.service(task.service).filter(|_| task.is_active())?.spec;
-        let has_pin = label::PINNED_NODE.get(&spec.labels) == Some(node);
+        let has_pin = spec.deployment.pinned_node == Some(node);
         let paths = task.spec.container.mounts.iter().filter_map(Mount::host_path);
         let claimed = local_data(spec, task).into_iter().map(|data| data.name).filter(|name| {
             followed_claim(catalog, name, task).is_some_and(|claim| claim.node == node)

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use skep_base::id::TaskId;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::Mode;
@@ -218,7 +217,7 @@ fn a_bind_pins_its_service_with_a_claim_and_gets_a_warning_without() {
     let mut db = with_bind(fixture::service(1, "db"), "/srv/db");
     assert!(unclaimed_bind_warning(None, &db.spec).unwrap().cause.contains("writes to /srv/db"));
     assert_eq!(unclaimed_bind_warning(Some(&db.spec), &db.spec), None);
-    DataLabels { binds: vec!["/srv/db".into()], ..<_>::default() }.write(&mut db.spec.labels);
+    db.spec.deployment.data.binds = vec!["/srv/db".into()];
     assert_eq!(unclaimed_bind_warning(None, &db.spec), None);
     let mut view = view(vec![db]);
     claim(&mut view, "/srv/db", "db", PI2);

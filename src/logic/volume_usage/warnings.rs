@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec, UpdateOrder};
@@ -80,7 +79,7 @@ pub fn unclaimed_bind_warning(
         binds.filter_map(Mount::host_path).filter(|path| may_hold_data(path.as_str())).collect()
     };
     let (known, claimed) =
-        (current.map(written).unwrap_or_default(), DataLabels::read(&spec.labels).binds);
+        (current.map(written).unwrap_or_default(), spec.deployment.data.binds.clone());
     let mut paths = Vec::from_iter(written(spec));
     paths.retain(|path| !known.contains(path) && !claimed.contains(path));
     let can_move = !spec.mode.is_global() && spec.task.placement.constraints.is_empty();

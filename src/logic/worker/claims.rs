@@ -92,7 +92,7 @@ fn mounts(task: &Task, name: &DataName) -> bool {
 
 /// The first task of a slot has no mount for a `VOLUME` of its image: the host adds it.
 pub(super) fn keeps_image_path_in(task: &Task, name: &DataName) -> bool {
-    task.keeps_image_volumes()
+    task.keeps_image_volumes
         && parse_volume_name(name.as_str(), task.service_name.as_str())
             .is_some_and(|it| it.1 == task.slot)
 }

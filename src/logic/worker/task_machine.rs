@@ -386,7 +386,7 @@ impl TaskMachine {
             retired: done,
             terminated: self.is_terminal(),
             started_once,
-            keeps_image_volumes: self.task.keeps_image_volumes(),
+            keeps_image_volumes: self.task.keeps_image_volumes,
             unhealthy: self.status.is_unhealthy(),
         }
     }

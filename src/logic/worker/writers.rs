@@ -12,7 +12,6 @@ use skep_base::id::TaskId;
 use skep_base::time::Now;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::service::Mount;
 use skep_model::task::Task;
@@ -36,7 +35,7 @@ impl StoppingWriters {
             // After a power cut, a stale record would start its task beside the successor.
             let may_write =
                 (is_running && should_stop) || awaits_cleanup || state.has_stale_record();
-            may_write && (state.is_writer() || state.task.keeps_image_volumes())
+            may_write && (state.is_writer() || state.task.keeps_image_volumes)
         });
         Self(stopping.map(|it| (Arc::clone(&it.task), it.desired() == Desired::Removed)).collect())
     }
@@ -95,13 +94,13 @@ fn writes_same_volume(new: &Task, old: &Task) -> bool {
 fn writes_same_image_path(new: &Task, old: &Task) -> bool {
     let is_recreated = new.service != old.service
         && (&new.service_name, new.slot) == (&old.service_name, old.slot)
-        && new.keeps_image_volumes()
-        && old.keeps_image_volumes();
+        && new.keeps_image_volumes
+        && old.keeps_image_volumes;
     is_recreated || named_mounts(&new.spec).any(|it| keeps_image_path_in(old, &it.name_for(new)))
 }
 
 fn writes_same_bind(new: &Task, old: &Task) -> bool {
-    let claimed = DataLabels::read(&new.service_labels).binds;
+    let claimed = &new.deployment.data.binds;
     let mut paths = written_paths(new).filter(|path| claimed.contains(path));
     paths.any(|path| written_paths(old).any(|other| path.overlaps(&other)))
 }

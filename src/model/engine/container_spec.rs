@@ -1,6 +1,7 @@
 //! The container of a service's tasks, as the Engine API shows it.
 
 use super::{Driver, Empty, Labels, engine};
+use crate::kind::ServiceKind;
 
 /// The `UID` of a [`FileTarget`] that belongs to the user who runs the container.
 pub const CONTAINER_USER: &str = "user";
@@ -100,6 +101,14 @@ extended! {
             console_size: Vec<u16>,
             /// Whether its tasks may reach 169.254.0.0/16. The daemon decides if the field is absent.
             allow_link_local: Option<bool>,
+            /// The command that has created the service.
+            kind: ServiceKind,
+            /// The name of the container under `compose up` and `run`, if the user has chosen one.
+            name: String,
+            /// Compose's `expose`, with entries of the form `PORT[-PORT][/PROTOCOL]`.
+            expose: Vec<String>,
+            /// How often the user has recreated the container.
+            recreations: u64,
         }
         nested { privileges: PrivilegesExtensions }
     }
@@ -222,6 +231,13 @@ engine! {
     /// A device of the host inside the container.
     DeviceMapping {
         always { path_on_host: String, path_in_container: String, cgroup_permissions: String }
+    }
+}
+
+impl ContainerSpec {
+    /// Changes the spec so that a new container replaces the current one.
+    pub const fn mark_recreated(&mut self) {
+        self.recreations = self.recreations.wrapping_add(1);
     }
 }
 

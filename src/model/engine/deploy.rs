@@ -1,8 +1,9 @@
 //! `POST /skep/deploy-plan`: what a deploy has to do about the local data of its services.
 
+use super::deployment::DataPlan;
+use super::engine;
 use super::service::ServiceSpec;
 use super::volume::BindClaim;
-use super::{Labels, engine};
 use crate::data_name::DataName;
 use crate::problem::Details;
 
@@ -58,8 +59,8 @@ engine! {
 
     ServiceDataPlan {
         omit {
-            /// To add to the spec.
-            labels: Labels,
+            /// To store in the spec.
+            data: DataPlan,
             /// The ID of a node to which the spec has to be pinned with a constraint.
             pin: String,
             /// The IDs of the nodes that its data and the constraints of its group allow.

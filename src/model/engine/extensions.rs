@@ -5,7 +5,7 @@
 //! `container_spec` declares the extensions of a container.
 
 use super::container_spec::ContainerExtensions;
-use super::engine;
+use super::{Empty, engine};
 
 engine! {
     /// The extensions in a `ServiceSpec`.
@@ -16,6 +16,7 @@ engine! {
             stopped: Option<bool>,
             schedule: Option<String>,
             time_zone: Option<String>,
+            deployment: Option<Empty>,
         }
     }
 

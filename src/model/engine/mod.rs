@@ -9,6 +9,7 @@ pub mod container;
 pub mod container_spec;
 pub mod decode;
 pub mod deploy;
+pub mod deployment;
 pub mod diagnosis;
 pub mod disk_usage;
 pub mod event;

@@ -22,6 +22,8 @@ engine! {
             data: String as bytes,
             driver: Option<Driver>,
             templating: Option<Driver>,
+            /// skep's extension: on a later version that a deploy has created, the name of the first.
+            version_of: String,
         }
     }
 

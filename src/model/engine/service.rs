@@ -1,5 +1,6 @@
 //! Services as the Engine API shows them.
 
+use super::deployment::Deployment;
 use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
 use crate::problem::Details;
@@ -48,6 +49,8 @@ engine! {
             schedule: String,
             /// skep's extension: the schedule's time zone. Empty means UTC.
             time_zone: String,
+            /// skep's extension: what a deploy or `run` has recorded.
+            deployment: Deployment,
         }
     }
 

@@ -6,10 +6,7 @@ use std::net::Ipv4Addr;
 
 use skep_base::api_access::ApiView;
 use skep_base::id::{NodeId, TaskId};
-use skep_base::time::Span;
 
-use crate::engine::exec::ExecCreate;
-use crate::lease::{format_span, parse_span};
 use crate::network::Subnet;
 use crate::service::Labels;
 
@@ -21,7 +18,7 @@ pub struct Label<T> {
 }
 
 impl<T> Label<T> {
-    pub(super) const fn new(name: &'static str) -> Self {
+    pub(crate) const fn new(name: &'static str) -> Self {
         Self { name, value: PhantomData }
     }
 
@@ -89,32 +86,6 @@ impl<T: Value> Label<T> {
     }
 }
 
-/// A list that is stored as one label for each item. The labels end with the item's number.
-#[derive(Debug)]
-pub struct NumberedLabels<T> {
-    prefix: &'static str,
-    item: PhantomData<fn() -> T>,
-}
-
-impl<T: From<String> + fmt::Display> NumberedLabels<T> {
-    pub(super) const fn new(prefix: &'static str) -> Self {
-        Self { prefix, item: PhantomData }
-    }
-
-    #[must_use]
-    pub fn get(&self, labels: &Labels) -> Vec<T> {
-        let entries = labels.iter().filter(|(key, _)| key.starts_with(self.prefix));
-        entries.map(|(_, text)| T::from(text.clone())).collect()
-    }
-
-    /// Adds the items to labels that have none yet.
-    pub fn add(&self, labels: &mut Labels, items: &[T]) {
-        for (number, item) in items.iter().enumerate() {
-            labels.insert(format!("{}{number}", self.prefix), item.to_string());
-        }
-    }
-}
-
 /// The text form of a label's value. Released versions read and write these forms.
 pub trait Value: Sized {
     fn decode(text: &str) -> Option<Self>;
@@ -136,16 +107,6 @@ macro_rules! parsed_values {
 }
 
 parsed_values!(bool, u64, Ipv4Addr, NodeId, TaskId);
-
-impl Value for Span {
-    fn decode(text: &str) -> Option<Self> {
-        parse_span(text)
-    }
-
-    fn encode(&self) -> String {
-        format_span(*self)
-    }
-}
 
 impl Value for Subnet {
     fn decode(text: &str) -> Option<Self> {
@@ -189,65 +150,6 @@ impl Value for Vec<String> {
 
     fn encode(&self) -> String {
         self.join(",")
-    }
-}
-
-/// A JSON list.
-impl Value for Vec<ExecCreate> {
-    fn decode(text: &str) -> Option<Self> {
-        serde_json::from_str(text).ok()
-    }
-
-    fn encode(&self) -> String {
-        serde_json::to_string(self).unwrap_or_default()
-    }
-}
-
-/// Only the presence of the label counts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Present;
-
-impl Value for Present {
-    fn decode(_text: &str) -> Option<Self> {
-        Some(Self)
-    }
-
-    fn encode(&self) -> String {
-        "true".to_owned()
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checksum(pub u32);
-
-impl Value for Checksum {
-    fn decode(text: &str) -> Option<Self> {
-        u32::from_str_radix(text, 16).ok().map(Self)
-    }
-
-    fn encode(&self) -> String {
-        format!("{:08x}", self.0)
-    }
-}
-
-/// Who uses the tag of an image that a restore has brought.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RestoredTag {
-    Own,
-    /// Other projects use it too.
-    Shared,
-}
-
-impl Value for RestoredTag {
-    fn decode(text: &str) -> Option<Self> {
-        Some(if text == "shared-tag" { Self::Shared } else { Self::Own })
-    }
-
-    fn encode(&self) -> String {
-        match self {
-            Self::Own => "true".to_owned(),
-            Self::Shared => "shared-tag".to_owned(),
-        }
     }
 }
 

@@ -11,6 +11,7 @@ use skep_base::id::{ConfigId, NetworkId, SecretId, ServiceId};
 use skep_base::time::{Span, Wall};
 
 use super::as_written::AsWritten;
+use super::deployment::Deployment;
 use super::name::Name;
 use super::network::HOST;
 use super::object::Meta;
@@ -84,6 +85,7 @@ pub struct JobStatus {
 
 /// The desired state of a service. [`super::spec_check::ValidSpec`] is the validated form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct ServiceSpec {
     /// Unique in the cluster.
     pub name: Name,
@@ -108,6 +110,8 @@ pub struct ServiceSpec {
     pub schedule: Option<Box<Schedule>>,
     #[serde(with = "Since::<14>")]
     pub data_guards: DataGuards,
+    #[serde(with = "Since::<14>")]
+    pub deployment: Deployment,
 }
 
 /// The protections of a replicated service's data that a service from an earlier release lacks. The

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::encoding::schema::{Advisory, Since};
 
 use super::sharing::Sharing;
+use crate::kind::ServiceKind;
 
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
@@ -60,6 +61,19 @@ pub struct ContainerOptions {
     /// the task has only internal networks, a published port does not give it outbound access.
     #[serde(with = "Since::<14>")]
     pub restrict_egress: bool,
+    #[serde(with = "Since::<14>")]
+    pub kind: ServiceKind,
+    /// The name of the container under `compose up` and `run`. It is empty unless the user has chosen
+    /// one.
+    #[serde(with = "Since::<14>")]
+    pub name: String,
+    /// Compose's `expose`, with entries of the form `PORT[-PORT][/PROTOCOL]`.
+    #[serde(with = "Since::<14>")]
+    pub expose: Vec<String>,
+    /// How often the user has recreated the container. A change of it is a new definition, whereas
+    /// `ForceUpdate` only restarts a container.
+    #[serde(with = "Since::<14>")]
+    pub recreations: u64,
 }
 
 impl ContainerOptions {

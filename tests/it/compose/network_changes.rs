@@ -151,16 +151,10 @@ networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
 
     // An interrupted change leaves this state.
     node.ok(&["compose", "-p", "app", "stop"]);
-    node.ok(&[
-        "service",
-        "update",
-        "-d",
-        "--label-add",
-        "skep.detached",
-        "--network-rm",
-        "app_default",
-        "app_db",
-    ]);
+    node.edit_service("app_db", |spec| {
+        spec["Deployment"]["Detached"] = true.into();
+        spec["TaskTemplate"]["Networks"] = serde_json::json!([]);
+    });
     assert!(node.fails(&["compose", "-p", "app", "start", "db"]).err.contains("interrupted"));
     run(&cluster, UP, file);
     wait_address(node, "app_db", "10.78.0.");

@@ -89,14 +89,9 @@ fn the_default_survives_other_clients_and_a_repeated_deploy() {
     let first = task();
 
     // Docker's CLI sends back only the fields that it knows.
-    let mut service = node.api("/services/app_web");
-    let sent = &mut service["Spec"]["TaskTemplate"]["RestartPolicy"];
-    sent.as_object_mut().unwrap().remove("OnInterruption");
-    let url =
-        format!("http://skep/services/app_web/update?version={}", service["Version"]["Index"]);
-    let mut curl = node.command("curl");
-    curl.args(["-fsS", "--json", &service["Spec"].to_string(), &url, "--unix-socket"]);
-    crate::node::run_checked(curl.arg(node.socket()));
+    node.edit_service("app_web", |spec| {
+        spec["TaskTemplate"]["RestartPolicy"].as_object_mut().unwrap().remove("OnInterruption");
+    });
     assert_eq!(policy("app_web"), json!(["none", true]));
     project.ok("up -d");
     assert_eq!(task(), first);

@@ -198,7 +198,9 @@ fn a_container_name_is_unique_in_the_cluster() {
     project.ok("up -d");
     assert_reports(&project, 1, "run --name app-pool-2 b true", "in use by service pool");
     // An earlier release has accepted such a duplicate.
-    run(&node, "service update -d --container-label-add skep.container_name=db run-kuma_container");
+    node.edit_service("run-kuma_container", |spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Name"] = "db".into();
+    });
     assert_reports(&project, 0, "up -d", "has the container name \"db\" too");
 }
 

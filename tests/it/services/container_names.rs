@@ -106,15 +106,8 @@ fn an_older_stack_gets_its_container_names_without_a_restart() {
   job: {<<: *base, container_name: once, command: [echo], deploy: {mode: replicated-job}}";
     run(&cluster, DEPLOY, services);
     for service in ["old_db", "old_job"] {
-        manager.ok(&[
-            "service",
-            "update",
-            "-q",
-            "--force",
-            "--label-rm",
-            "skep.container_name",
-            service,
-        ]);
+        manager.edit_service(service, |spec| spec["Deployment"]["ContainerName"] = "".into());
+        manager.ok(&["service", "update", "-q", "--force", service]);
     }
     assert!(manager.fails(&["logs", "database"]).err.contains("No such container"));
     let id = inspect(manager, "old_db", ".Id");

@@ -9,6 +9,7 @@ mod events;
 mod exec;
 mod flags;
 mod health;
+mod labels;
 mod lease;
 pub(crate) mod lifecycle;
 mod logs;

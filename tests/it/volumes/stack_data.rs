@@ -188,10 +188,9 @@ fn a_pin_becomes_a_claim_without_a_restart() {
     let cluster = swarm(2);
     let (manager, id) = (&cluster.nodes[0], cluster.id(1));
     let plain = "db: restart: always, volumes: ['./data:/data']";
-    let pin = format!(
-        "{{labels: {{skep.stack.node: '{id}'}}, placement: {{constraints: [node.id=={id}]}}}}"
-    );
+    let pin = format!("{{placement: {{constraints: [node.id=={id}]}}}}");
     deployed(manager, &[&format!("{plain}, x-skep: {{shared_binds: true}}, deploy: {pin}")], &[]);
+    manager.edit_service("app_db", |spec| spec["Deployment"]["PinnedNode"] = id.as_str().into());
     let task = wait_on(&cluster, "app_db", 1);
     deployed(manager, &[plain], &["--detach=false"]);
     assert!(!manager.api("/services/app_db")["Spec"].to_string().contains(&id));

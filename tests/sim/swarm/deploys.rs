@@ -52,7 +52,7 @@ impl World {
             self.script.push_back(Command::ClaimData(ClaimCommand::Bind { path, service, node }));
         }
         for (mut spec, planned) in specs.into_iter().zip(plan.services) {
-            spec.labels.extend(planned.labels);
+            spec.deployment.data = planned.data.try_into().unwrap();
             let store = &self.reference.store;
             if let Some(old) = store.services().find(|it| it.spec.name == spec.name) {
                 self.script.push_back(update(old, |old| *old = spec));

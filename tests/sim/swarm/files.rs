@@ -66,7 +66,7 @@ impl World {
         let data = name.clone().into_bytes();
         let payload = Box::new(Payload {
             name,
-            labels: [].into(),
+            annotations: Default::default(),
             data,
             templating: false,
             as_written: Default::default(),

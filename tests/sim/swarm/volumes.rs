@@ -148,7 +148,7 @@ pub(super) fn volume_of(task: &Task) -> Option<DataName> {
 }
 
 pub(super) fn volumes_of(task: &Task) -> impl Iterator<Item = DataName> {
-    let declared = declared_path(&task.spec).filter(|_| task.keeps_image_volumes());
+    let declared = declared_path(&task.spec).filter(|_| task.keeps_image_volumes);
     let added = declared.and_then(|path| task.image_mount(path));
     let mounted = task.spec.container.mounts.iter().map(|mount| match template(mount) {
         PER_SLOT => format!("{}-{}", task.service_name, task.slot),

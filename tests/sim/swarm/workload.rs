@@ -392,12 +392,12 @@ impl World {
         let secrets: Vec<_> =
             self.reference.store.secrets().map(|it| (it.id, it.meta.version)).collect();
         if let Some((id, version)) = self.random.pick(Stream::Workload, &secrets) {
-            return Some(Command::LabelSecret { id, version, labels });
+            return Some(Command::LabelSecret { id, version, annotations: labels.into() });
         }
         let configs: Vec<_> =
             self.reference.store.configs().map(|it| (it.id, it.meta.version)).collect();
         let config = self.random.pick(Stream::Workload, &configs);
-        config.map(|(id, version)| Command::LabelConfig { id, version, labels })
+        config.map(|(id, version)| Command::LabelConfig { id, version, annotations: labels.into() })
     }
 
     fn create_payload(&mut self) -> Command {
@@ -405,7 +405,7 @@ impl World {
         let payload = Box::new(Payload {
             data: if self.scenario.files { name.clone().into_bytes() } else { vec![1; 10] },
             name,
-            labels: BTreeMap::new(),
+            annotations: Default::default(),
             templating: false,
             as_written: Default::default(),
         });
@@ -533,6 +533,7 @@ pub(super) fn spec(name: &str, image: &str, mode: Mode, port: u16) -> ServiceSpe
         stopped: false,
         schedule: None,
         data_guards: Default::default(),
+        deployment: Default::default(),
         task: TaskSpec {
             container: ContainerSpec {
                 image: image.to_owned(),

@@ -270,8 +270,10 @@ fn needs_update(api: &Api, task: &Task, action: &str, reason: &str) -> ApiError 
     }
     let action = if task.kind().is_one_off() { "run" } else { action };
     let command = match compose_labels::project_and_service(labels) {
-        Some((project, service)) => format!("skep compose -p {project} {action} {service}"),
-        None => format!("service update --force {}", task.service_name),
+        Some((project, service)) if task.kind().is_compose() => {
+            format!("skep compose -p {project} {action} {service}")
+        }
+        _ => format!("service update --force {}", task.service_name),
     };
     let has_quorum = matches!(api.engine.view_if_quorum(), Ok(Some(_)));
     let place = if has_quorum { "" } else { ", on a manager with a leader" };

@@ -13,7 +13,6 @@ use skep_logic::restore_state::hold_reason;
 use skep_logic::view::View;
 use skep_model::container::{LEVEL, ReplicaCommand};
 use skep_model::error_code::ErrorCode;
-use skep_model::kind::StartMode;
 use skep_model::name::Name;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
@@ -138,7 +137,7 @@ pub(super) fn create(api: &Api, before: &View, service: &Service) -> Result<(), 
     let used = before.tasks.iter().filter(|it| it.service == id).map(|it| it.spec.force_update);
     (spec.stopped, spec.task.force_update) =
         (false, used.fold(spec.task.force_update, u64::max).wrapping_add(1));
-    StartMode::CreateOnly.set(&mut spec.labels, Some(spec.task.force_update));
+    spec.deployment.create_only = Some(spec.task.force_update);
     let spec = spec.validate().map_err(|error| ApiError::invalid(error.to_string()))?;
     api.engine.command(Command::UpdateService { id, version, spec: Some(Box::new(spec)) })?;
     let started = Instant::now();

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use skep_base::id::TaskId;
 use skep_logic::view::View;
-use skep_model::label;
 use skep_model::task::{Task, TaskState};
 
 use super::no_container;
@@ -77,11 +76,12 @@ pub(super) fn is_service(view: &View, name: &str) -> bool {
     view.services.iter().any(|service| service.spec.name.as_str() == name)
 }
 
-/// The `container_name` in the file. A service's labels can be newer than its task's copy of them.
+/// The `container_name` in the file. A service's deployment can be newer than its task's copy.
 fn declared_name<'a>(view: &'a View, task: &'a Task) -> Option<&'a str> {
     let service = view.services.iter().find(|service| service.id == task.service);
-    let labels = service.map_or(&task.service_labels, |service| &service.spec.labels);
-    label::CONTAINER_NAME.get(&task.spec.container.labels).or(label::CONTAINER_NAME.get(labels))
+    let deployment = service.map_or(&task.deployment, |service| &service.spec.deployment);
+    let names = [&task.spec.container.options.name, &deployment.container_name];
+    names.into_iter().map(String::as_str).find(|name| !name.is_empty())
 }
 
 /// One task for each slot that matches: the running one, else the last that ran, else the newest.
@@ -128,9 +128,8 @@ mod tests {
     #[test]
     fn a_removed_container_frees_its_name_before_its_node_has_deleted_it() {
         let mut task = fixture::task();
-        let labels = &mut task.spec.container.labels;
-        skep_model::compose_labels::mark(labels, "run-blog", "container", false);
-        label::CONTAINER_NAME.set(labels, "blog");
+        fixture::mark_compose(&mut task.spec.container, "run-blog", "container", false);
+        task.spec.container.options.name = "blog".to_owned();
         for (desired, is_found) in [(TaskState::Shutdown, true), (TaskState::Remove, false)] {
             let tasks = vec![Task { desired, ..task.clone() }.into()];
             assert_eq!(lookup(&View { tasks, ..View::default() }, "blog").is_ok(), is_found);

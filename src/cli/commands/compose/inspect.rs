@@ -8,7 +8,6 @@ use skep_model::engine::image::ImageInspect;
 use skep_model::engine::state::RunState;
 use skep_model::engine::volume::VolumeList;
 use skep_model::image::reference::Reference;
-use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::local_data::parse_volume_name;
 
@@ -49,7 +48,7 @@ pub(super) fn events(args: &Events, project: &Deployed, ctx: &mut Context) -> Re
         let mut event: EventMessage = crate::json::decode(line)?;
         let attributes = &mut event.actor.attributes;
         let service = label::SERVICE.get(attributes).unwrap_or_default().to_owned();
-        if ServiceKind::of(attributes).is_one_off()
+        if label::ONE_OFF.get(attributes) == Some(label::OneOff(true))
             || !(project.keys.is_empty() || project.selects(&service))
         {
             return Ok(());

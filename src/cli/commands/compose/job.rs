@@ -37,11 +37,10 @@ pub(super) fn derive(
     make_one_off(spec, args.rm);
     (spec.schedule, spec.time_zone) = Default::default();
     leave_to_service(spec);
-    let container_name = label::CONTAINER_NAME.get(&container(spec).labels).map(str::to_owned);
-    label::CONTAINER_NAME.remove(&mut container(spec).labels);
+    let container_name = std::mem::take(&mut container(spec).name);
     let key = label::SERVICE.get(&spec.labels);
     let is_kept = |alias: &String| {
-        args.use_aliases && (Some(alias) != container_name.as_ref() || Some(alias.as_str()) == key)
+        args.use_aliases && (*alias != container_name || Some(alias.as_str()) == key)
     };
     let template = &mut spec.task_template;
     template.restart_policy =
@@ -73,7 +72,7 @@ fn apply_flags(
         container.labels.insert(key.to_owned(), value.to_owned());
     }
     if let Some(name) = &args.name {
-        label::CONTAINER_NAME.set(&mut container.labels, name);
+        container.name.clone_from(name);
     }
     let [added, dropped] = [&args.cap_add, &args.cap_drop]
         .map(|names| Vec::from_iter(names.iter().map(|it| capability(it))));

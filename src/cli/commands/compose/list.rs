@@ -186,7 +186,7 @@ fn container_row(
     let (task, spec) = (replica.task, replica.task.spec.container_spec.clone().unwrap_or_default());
     let (project, key) = (stack_of(&service.spec.labels).unwrap_or(""), key_of(&service.spec));
     let name = container.and_then(|it| it.names.first()).map(|it| it.trim_start_matches('/'));
-    let name = name.or_else(|| label::CONTAINER_NAME.get(&spec.labels));
+    let name = name.or_else(|| (!spec.name.is_empty()).then_some(spec.name.as_str()));
     let name = name.or_else(|| service.spec.kind().is_one_off().then_some(&service.spec.name));
     let name = name.map_or_else(|| format!("{project}-{key}-{}", task.slot.max(1)), str::to_owned);
     let command = container.map_or("", |it| &it.command);

@@ -15,7 +15,6 @@ use skep_model::engine::service::Service;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::DataStatus;
-use skep_model::label;
 use skep_model::problem::Problem;
 
 use super::move_edits;
@@ -298,12 +297,10 @@ fn move_followers(
             .iter()
             .any(|it| it.service_id == service.id && it.should_run() && it.node_id == to.id);
         services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
-            let node =
-                to.id.parse().map_err(|_invalid| plain(format!("invalid node ID {:?}", to.id)))?;
-            let was_preferred = label::PREFERRED_NODE.get(&spec.labels) == Some(node);
-            label::PREFERRED_NODE.set(&mut spec.labels, node);
-            let moves = label::MOVES.get(&spec.labels).unwrap_or(0);
-            label::MOVES.set(&mut spec.labels, moves.saturating_add(1));
+            let data = &mut spec.deployment.data;
+            let was_preferred = data.preferred_node == to.id;
+            data.preferred_node.clone_from(&to.id);
+            data.moves = Some(data.moves.unwrap_or(0).saturating_add(1));
             spec.task_template.force_update += u64::from(restarts);
             Ok(!is_there || !was_preferred)
         })?;

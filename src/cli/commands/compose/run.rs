@@ -4,8 +4,6 @@
 
 use skep_model::engine::node::Node;
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::kind::StartMode;
-use skep_model::label;
 use skep_model::name::NAME_BYTES_MAX;
 
 use super::{build, job};
@@ -52,8 +50,8 @@ fn remove_oldest(ctx: &Context, own: &Service, count: usize) -> Result<(), CliEr
         spec.kind().is_one_off()
             && job.id != own.id
             && is_idle(job, &tasks)
-            && (container.await_attach || StartMode::AwaitClient.last(&spec.labels) == Some(0))
-            && !label::CONTAINER_NAME.is_set(&container.labels)
+            && (container.await_attach || spec.deployment.await_client == Some(0))
+            && container.name.is_empty()
     });
     kept.sort_unstable_by_key(|it| it.version.index);
     kept.iter().rev().skip(count).try_for_each(|it| one_off::remove(ctx, it))

@@ -4,7 +4,6 @@ use skep_compose::project::is_enabled;
 use skep_compose::stack::Stack;
 use skep_model::engine::project::{ProjectChange, ProjectFiles, ProjectStandby, ProjectState};
 use skep_model::engine::service::Service;
-use skep_model::label;
 use skep_model::revision::Revision;
 
 use super::attached::{Attached, aborts};
@@ -191,8 +190,7 @@ fn scale(stack: &mut Stack, text: &str) -> Result<(), CliError> {
     let (key, count) =
         parsed.ok_or_else(|| plain(format!("invalid --scale {text:?}: write SERVICE=COUNT")))?;
     let index = position(stack, key)?;
-    if count > 1 && label::CONTAINER_NAME.is_set(&container(&mut stack.services[index].spec).labels)
-    {
+    if count > 1 && !container(&mut stack.services[index].spec).name.is_empty() {
         return Err(plain(format!("cannot scale {key}: remove its container_name")));
     }
     let networks = &stack.services[index].spec.task_template.networks;

@@ -8,10 +8,9 @@ mod top;
 use std::io::BufReader;
 use std::time::{Duration, Instant};
 
-use skep_model::compose_labels::project_and_service;
+use skep_model::compose_labels::{has_compose_labels, project_and_service};
 use skep_model::engine::container::{ContainerInspect, ContainerWait, PortBinding};
 use skep_model::engine::task::Task;
-use skep_model::kind::ServiceKind;
 use skep_model::label;
 
 use super::run;
@@ -90,10 +89,10 @@ fn start_each(containers: &[String], action: &str, ctx: &mut Context) -> Result<
         let found: ContainerInspect =
             ctx.client.get(&container_path(name, "json")).unwrap_or_default();
         let labels = &found.config.labels;
-        let names =
-            project_and_service(labels).filter(|_| ServiceKind::of(labels) == ServiceKind::Compose);
+
         // Only a manager with a leader finds another node's container, so no request below waits for one.
-        if let Some((project, key)) = names
+        if let Some((project, key)) = project_and_service(labels)
+            && label::ONE_OFF.get(labels) == Some(label::OneOff(false))
             && found.mounts.iter().any(|it| it.r#type == "bind")
             && label::NODE_ID.get(labels) != Some(ctx.client.brief_info()?.swarm.node_id.as_str())
         {
@@ -127,13 +126,12 @@ fn kill(name: &str, ctx: &mut Context) -> Result<(), CliError> {
     let labels = &container.config.labels;
     // A node takes SIGKILL in a joined PID namespace for the end of that namespace.
     let joins_pid_namespace = !matches!(container.host_config.pid_mode.as_str(), "" | "host");
-    let would_restart = ServiceKind::of(labels).is_compose()
+    let would_restart = has_compose_labels(labels)
         && container.state.running
         && (container.host_config.restart_policy.name != "no" || joins_pid_namespace);
     let action = if would_restart { "stop?signal=KILL" } else { "kill" };
     ctx.client.stream("POST", &container_path(name, action), Payload::None)?;
-    let has_ports =
-        ServiceKind::of(labels).is_compose() && !container.host_config.port_bindings.is_empty();
+    let has_ports = has_compose_labels(labels) && !container.host_config.port_bindings.is_empty();
     if has_ports && let Some(id) = label::TASK_ID.get(labels) {
         let poller = Poller::every(Duration::from_millis(20)).with_timeout(Duration::from_secs(3));
         poller.until_true::<CliError>(|| {

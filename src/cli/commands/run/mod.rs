@@ -12,7 +12,6 @@ use skep_model::container::LEVEL;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
-use skep_model::kind::StartMode;
 use skep_model::label;
 use skep_model::problem::Problem;
 
@@ -165,14 +164,14 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
     let service = service_of(&ctx.client, &inspected)?;
     // The `compose run` of 0.8.0 leaves a job without its command and its mounts.
     let is_emptied = service.spec.task_template.container_spec.iter().any(|it| it.await_attach);
-    if service.is_held() || service.spec.removes_itself() || is_emptied {
+    if service.is_held() || service.spec.deployment.auto_remove || is_emptied {
         return Err(plain(format!("{name} cannot start as it is: create it again")));
     }
     let earlier: Vec<Task> = cluster::list(&ctx.client, "/tasks", project_of(&service))?;
     services::edit(&ctx.client, &service.id, &mut |Service { spec, .. }| {
         let start = spec.task_template.force_update.wrapping_add(1);
         (spec.stopped, spec.task_template.force_update) = (false, start);
-        StartMode::AwaitClient.set(&mut spec.labels, Some(start));
+        spec.deployment.await_client = Some(start);
         Ok(true)
     })?;
     let session = Session { failure_status: NOT_STARTED, ..Session::default() };

@@ -12,7 +12,6 @@ use skep_model::engine::service::Service;
 use skep_model::engine::stream::LogOrigin;
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::error_code::ErrorCode;
-use skep_model::label;
 
 use super::path;
 use crate::args::service::Logs;
@@ -289,8 +288,7 @@ impl Prefixes<'_> {
         let found = self.names.find_task(task);
         let slot = found.map_or(0, |task| {
             // A job's only task has slot 0, and Compose calls it replica 1.
-            let is_named =
-                task.spec.container_spec.iter().any(|it| label::CONTAINER_NAME.is_set(&it.labels));
+            let is_named = task.spec.container_spec.iter().any(|it| !it.name.is_empty());
             task.slot.max((is_named && self.project.is_some()).into())
         });
         self.tasks.insert(task.to_owned(), slot);

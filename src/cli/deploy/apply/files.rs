@@ -15,7 +15,6 @@ use skep_model::data_name::DataName;
 use skep_model::edits::Edits;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, ServiceDataPlan};
 use skep_model::engine::service::Service;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 
 use super::bind_copy::BindCopy;
@@ -129,7 +128,7 @@ fn unchanged_service(
     directory: &Path,
     selected: &BTreeSet<String>,
 ) -> ServicePlan {
-    let binds = DataLabels::read(&service.spec.labels).binds;
+    let binds = service.spec.deployment.data.binds.clone();
     let paths = binds.iter().filter_map(DataName::bind_path);
     let mut plan = ServicePlan::default();
     plan.desired.local_paths =

@@ -4,8 +4,6 @@
 //! failover does not.
 
 use skep_model::engine::service::ServiceSpec;
-use skep_model::label;
-use skep_model::problem::Problem;
 
 use crate::args::exec::Exec;
 use crate::attach::exec;
@@ -29,22 +27,14 @@ pub(crate) fn run(
     moment: Hook,
     earlier: &[ObservedTask],
 ) -> Result<(), CliError> {
-    let (key, label) = match moment {
-        Hook::PostStart => ("post_start", label::POST_START),
-        Hook::PreStop => ("pre_stop", label::PRE_STOP),
+    let (key, hooks) = match moment {
+        Hook::PostStart => ("post_start", &spec.deployment.post_start),
+        Hook::PreStop => ("pre_stop", &spec.deployment.pre_stop),
     };
-    if !label.is_set(&spec.labels) {
+    if hooks.is_empty() {
         return Ok(());
     }
     let name = &spec.name;
-    let hooks = label.get(&spec.labels).ok_or_else(|| {
-        plain(
-            Problem::new(format!(
-                "the label {label} of service {name} is invalid: deploy it again"
-            ))
-            .about(name),
-        )
-    })?;
     let filters = Filters::default().with("service", &spec.name).with("desired-state", "running");
     let mut tasks = crate::tasks::fetch(&ctx.client, &filters)?;
     tasks.retain(|task| task.verdict.has_process() && earlier.iter().all(|it| it.id != task.id));

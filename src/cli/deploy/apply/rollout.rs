@@ -7,7 +7,6 @@ use skep_compose::stack::Defaults;
 use skep_model::dependency::Condition;
 use skep_model::engine::service::Service;
 use skep_model::kind::ServiceKind;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::verdict::Verdict;
 
@@ -262,7 +261,7 @@ impl<'a> Rollout<'a> {
                     let spec = &service.desired.spec;
                     if service.needs_write()
                         && !spec.stopped
-                        && label::POST_START.is_set(&spec.labels)
+                        && !spec.deployment.post_start.is_empty()
                     {
                         self.hooked.push(service);
                     }

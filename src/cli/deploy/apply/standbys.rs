@@ -11,7 +11,6 @@ use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use skep_model::label;
 use skep_model::local_data::path_volume_name;
 use skep_model::problem::Problem;
 use skep_model::standby::{EXCLUSION_LEVEL, Settings};
@@ -222,8 +221,8 @@ fn is_satisfied(standby: Option<&json::Standby>, wanted: Settings) -> bool {
 
 /// Adds the stack's standbys again, so that they exclude the mounts with `standby: false`.
 fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
-    let labels = services.iter().map(|service| &service.desired.spec.labels);
-    let names = Vec::from_iter(labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels)));
+    let deployments = services.iter().map(|service| &service.desired.spec.deployment);
+    let names = Vec::from_iter(deployments.flat_map(|it| it.standby_excluded.clone()));
     if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
         return Ok(());
     }

@@ -6,7 +6,6 @@ use skep_compose::stack::{Service, Stack};
 use skep_model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use skep_model::engine::task::Task;
 use skep_model::host_path::may_hold_data;
-use skep_model::kind::{ServiceKind, StartMode};
 use skep_model::label;
 use skep_model::service::CONSOLE_SIZE_LEVEL;
 
@@ -57,10 +56,11 @@ pub(crate) fn mark_binds_local(client: &Client, service: &mut Service) {
 
 /// Turns a service into a job with one task. With `auto_remove`, the leader removes it afterwards.
 pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
-    spec.mark_one_off(auto_remove);
+    spec.mark_one_off();
+    spec.deployment.auto_remove = auto_remove;
     label::DEPENDS_ON.remove(&mut spec.labels);
-    label::POST_START.remove(&mut spec.labels);
-    label::PRE_STOP.remove(&mut spec.labels);
+    spec.deployment.post_start.clear();
+    spec.deployment.pre_stop.clear();
     let once = ReplicatedJob { max_concurrent: Some(1), total_completions: Some(1) };
     spec.mode = ServiceMode { replicated_job: Some(once), ..ServiceMode::default() };
     (spec.update_config, spec.rollback_config) = (None, None);
@@ -69,10 +69,7 @@ pub(crate) fn make_one_off(spec: &mut ServiceSpec, auto_remove: bool) {
 /// Gives the job the volumes of the service's first replica. As in Compose, unnamed ones are new.
 pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
     let (name, mode) = (job.spec.name.clone(), &job.spec.mode);
-    let shares_one = replica
-        .iter()
-        .flat_map(|it| &it.spec.container_spec)
-        .any(|it| ServiceKind::of(&it.labels).is_compose());
+    let shares_one = replica.is_some_and(|task| task.spec.kind().is_compose());
     let has_copies = mode.replicated_job.is_none()
         && mode.replicated.iter().all(|it| it.replicas > Some(1) && !shares_one);
     let mut node = None;
@@ -96,7 +93,7 @@ pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
 
 /// Makes the first start keep its output for this command, and gives it this terminal's size.
 pub(crate) fn await_client(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
-    StartMode::AwaitClient.set(&mut spec.labels, Some(0));
+    spec.deployment.await_client = Some(0);
     if container(spec).tty && feature_level(client)? >= CONSOLE_SIZE_LEVEL {
         container(spec).console_size = terminal_size();
     }

@@ -69,7 +69,9 @@ pub(crate) fn take_name(ctx: &Context, name: &str) -> Result<(), CliError> {
     };
     let has_exited = |it: ContainerInspect| it.state.status == RunState::Exited;
     let container = || ctx.client.get(&container_path(&holder.spec.name, "json"));
-    if holder.spec.removes_itself() && container().map_or_else(|it| it.is_not_found(), has_exited) {
+    if holder.spec.deployment.auto_remove
+        && container().map_or_else(|it| it.is_not_found(), has_exited)
+    {
         return remove(ctx, holder);
     }
     Err(plain(names::conflict(name, &holder.spec)))

@@ -6,7 +6,6 @@
 use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::{Defaults, Network, Origin, Service as Wanted, Stack};
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::task::TaskState;
 
@@ -140,11 +139,12 @@ impl AddressPlanner<'_> {
             .flat_map(|it| &it.task_template.networks)
             .filter(|it| !it.ipv4_address.is_empty());
         let mut attached = ServiceSpec { stopped: true, ..spec.clone() };
-        if let Some(list) = file().find_map(|it| label::RESERVED_ADDRESSES.get(&it.labels)) {
-            label::RESERVED_ADDRESSES.set(&mut attached.labels, list);
+        let mut reserved = file().map(|it| &it.deployment.reserved_addresses);
+        if let Some(list) = reserved.find(|list| !list.is_empty()) {
+            attached.deployment.reserved_addresses.clone_from(list);
         }
         let mut detached = attached.clone();
-        label::DETACHED.set(&mut detached.labels, label::Present);
+        detached.deployment.detached = true;
         for attachment in &mut attached.task_template.networks {
             let network = self.cluster.networks.iter().find(|it| it.id == attachment.target);
             let Some(name) = network.map(|it| &it.name) else { continue };

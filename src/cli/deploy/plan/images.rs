@@ -13,7 +13,6 @@ use skep_model::engine::image::{ImageInspect, ImageVariants};
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::strip_digest;
-use skep_model::label;
 use skep_model::problem::Problem;
 
 use crate::client::{Client, encode};
@@ -70,7 +69,7 @@ impl<'a> Images<'a> {
         let current =
             current.filter(|it| [image_of(it), strip_digest(image_of(it))].contains(&&*name));
         let is_restored =
-            |it: &&ServiceSpec| label::RESTORED.is_set(&it.labels) && !desired.is_rebuilt;
+            |it: &&ServiceSpec| it.deployment.restored.is_some() && !desired.is_rebuilt;
         let is_always = self.options.resolve_image == Some(ResolveImage::Always);
         let restored = current.filter(is_restored).filter(|_| !is_always);
         if let Some(pin) = desired.pin.as_ref().or(restored.map(|it| &it.task_template)) {

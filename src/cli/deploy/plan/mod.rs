@@ -37,7 +37,6 @@ use skep_model::engine::deploy::{DeployContext, DeployPlan};
 use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::ServiceKind;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::verdict::Verdict;
@@ -308,8 +307,8 @@ fn keep_job_unnamed(service: &mut ServicePlan) {
     let (old, new) = (&current.spec.task_template, &spec.task_template);
     // The placement is not final yet.
     let is_unchanged = old.container_spec == new.container_spec && old.networks == new.networks;
-    if is_unchanged && !label::CONTAINER_NAME.is_set(&current.spec.labels) {
-        label::CONTAINER_NAME.remove(&mut spec.labels);
+    if is_unchanged && current.spec.deployment.container_name.is_empty() {
+        spec.deployment.container_name.clear();
     }
 }
 

@@ -3,19 +3,21 @@
 use skep_compose::diagnostic::Diagnostics;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::ServiceKind;
-use skep_model::label;
 use skep_model::problem::Problem;
 
 use super::services::ServicePlan;
 use crate::deploy::removal::Removal;
-use crate::deploy::spec::{key_of, stack_of};
+use crate::deploy::spec::{declared_name, key_of, stack_of};
 
 /// The name that the service gives its first container, unless skep generates it.
 fn of(spec: &ServiceSpec) -> Option<String> {
-    let own = spec.task_template.container_spec.iter().map(|it| &it.labels);
-    let declared = own.chain([&spec.labels]).find_map(|labels| label::CONTAINER_NAME.get(labels));
-    let project = stack_of(&spec.labels).filter(|_| spec.kind() == ServiceKind::Compose);
-    declared.map(str::to_owned).or_else(|| Some(format!("{}-{}-1", project?, key_of(spec))))
+    if let Some(name) = declared_name(spec) {
+        Some(name.to_owned())
+    } else if spec.kind() == ServiceKind::Compose {
+        Some(format!("{}-{}-1", stack_of(&spec.labels)?, key_of(spec)))
+    } else {
+        None
+    }
 }
 
 /// Whether one of the service's containers has this name.

@@ -8,7 +8,6 @@ use skep_compose::stack::{CONTAINER_PREFIX, Service as Wanted, Stack};
 use skep_compose::translate::share_network;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::kind::StartMode;
 use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::service::sharing::{SERVICE_PREFIX, SHAREABLE};
@@ -50,7 +49,7 @@ pub(crate) fn resolve(
                     let mut update = ServicePlan { current: Some(owner.clone()), ..<_>::default() };
                     update.desired.spec = owner.spec.clone();
                     // No client attaches to the restarted container.
-                    StartMode::AwaitClient.set(&mut update.desired.spec.labels, None);
+                    update.desired.spec.deployment.await_client = None;
                     share(&mut update.desired.spec);
                     updates.push(update);
                 }
@@ -114,7 +113,7 @@ fn keep_shareable(service: &mut Wanted, cluster: &Cluster, diagnostics: &mut Dia
             && stack_of(&it.labels) != stack_of(&spec.labels)
     });
     let was_joined =
-        cluster.service(&spec.name).is_some_and(|it| label::NETWORK_JOINED.is_set(&it.spec.labels));
+        cluster.service(&spec.name).is_some_and(|it| it.spec.deployment.network_joined);
     if can_own(spec) && (was_joined || member.is_some()) {
         share(spec);
     } else if let Some(member) = member.filter(|_| !*is_skipped && network_mode(spec) != SHAREABLE)
@@ -137,5 +136,5 @@ fn can_own(spec: &ServiceSpec) -> bool {
 
 fn share(spec: &mut ServiceSpec) {
     share_network(spec);
-    label::NETWORK_JOINED.set(&mut spec.labels, label::Present);
+    spec.deployment.network_joined = true;
 }

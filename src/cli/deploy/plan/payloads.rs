@@ -14,7 +14,6 @@ use skep_compose::diagnostic::Diagnostics;
 use skep_compose::stack::Payload as Wanted;
 use skep_model::engine::Driver;
 use skep_model::engine::payload::{Payload, PayloadComparison, PayloadSpec};
-use skep_model::label;
 use skep_model::payload::NAME_CHARS_MAX;
 use skep_model::problem::Problem;
 
@@ -95,14 +94,15 @@ impl PayloadPlan {
             labels: desired.labels.clone(),
             data: base64::encode(data),
             driver: None,
+            version_of: String::new(),
             templating: desired
                 .templating
                 .then(|| Driver { name: "golang".into(), ..<_>::default() }),
         };
         let is_in_stack = |it: &Payload| stack_of(&it.spec.labels) == stack_of(&desired.labels);
-        let is_version = |it: &&Payload| match label::VERSION_OF.get(&it.spec.labels) {
-            Some(first) => first == desired.name && is_in_stack(it),
-            None => it.spec.name == desired.name,
+        let is_version = |it: &&Payload| match it.spec.version_of.as_str() {
+            "" => it.spec.name == desired.name,
+            first => first == desired.name && is_in_stack(it),
         };
         let versions: Vec<&Payload> = existing.iter().filter(is_version).collect();
         let mut current = None;
@@ -119,7 +119,7 @@ impl PayloadPlan {
             None => next_name(&desired.name, &versions, existing),
         };
         if spec.name != desired.name {
-            label::VERSION_OF.set(&mut spec.labels, &desired.name);
+            spec.version_of.clone_from(&desired.name);
         }
         self.select_version(&desired.name, &spec.name, current.map_or(PLACEHOLDER_ID, |it| &it.id));
         let name = spec.name.clone();

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use skep_compose::stack::Defaults;
-use skep_model::compose_labels::mark_recreated;
-use skep_model::label;
+
 use skep_model::service::UpdateState;
 
 use super::services::ServicePlan;
@@ -28,9 +27,7 @@ pub(crate) fn add(
         let sum =
             watched.filter_map(|it| checksums.get(&it.service).copied()).reduce(u32::wrapping_add);
         let spec = &mut service.desired.spec;
-        if let Some(sum) = sum {
-            label::DEPENDENCIES_CHECKSUM.set(&mut spec.labels, label::Checksum(sum));
-        }
+        spec.deployment.dependencies_checksum = sum;
         if options.no_start {
             spec.stopped = service.current.iter().all(|it| it.spec.stopped);
             service.desired.depends_on.clear();
@@ -50,12 +47,11 @@ pub(crate) fn add(
             continue;
         }
         if options.recreated.contains(&spec.name)
-            || label::POST_START.differs(&spec.labels, &current.spec.labels)
+            || spec.deployment.post_start != current.spec.deployment.post_start
         {
-            mark_recreated(&mut container(spec).labels);
+            container(spec).mark_recreated();
         }
-        let [old, new] =
-            [&current.spec, spec].map(|it| label::DEPENDENCIES_CHECKSUM.get(&it.labels));
+        let [old, new] = [&current.spec, spec].map(|it| it.deployment.dependencies_checksum);
         let is_requested = old.zip(new).is_some_and(|(old, new)| old != new)
             || service.has_new_files
             || options.restarted.contains(&spec.name);

@@ -14,7 +14,6 @@ use skep_model::dependency::Dependency;
 use skep_model::engine::container_spec::{CONTAINER_USER, ContainerSpec};
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::error_code::ErrorCode;
-use skep_model::label;
 use skep_model::network::PREDEFINED;
 use skep_model::payload::USER_OWNER_LEVEL;
 use skep_model::problem::Problem;
@@ -278,7 +277,7 @@ fn refuse_one_off(current: &ServiceSpec) -> Result<(), CliError> {
 fn keep_counters(spec: &mut ServiceSpec, current: &ServiceSpec) {
     spec.task_template.force_update = current.task_template.force_update;
     if let Some(old) = &current.task_template.container_spec {
-        label::RECREATED.copy(&old.labels, &mut container(spec).labels);
+        container(spec).recreations = old.recreations;
     }
 }
 
@@ -316,7 +315,8 @@ fn check(
 
 /// Covers the container without IDs, which are not known before its first deploy.
 fn checksum(mut container: ContainerSpec) -> u32 {
-    label::RECREATED.remove(&mut container.labels);
+    // Neither of these is a setting in the file.
+    (container.kind, container.recreations) = Default::default();
     // The daemon fills in this field, and its default changes with the cluster's feature level.
     container.allow_link_local = None;
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());

@@ -1,9 +1,9 @@
 //! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
 
 use skep_compose::stack::{ResolveImage, Service as Wanted};
+use skep_model::deployment::RestoredTag;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::image::reference::Reference;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::update_labels::UpdateLabels;
 
@@ -40,9 +40,9 @@ pub(crate) fn previous<'a>(desired: &Wanted, cluster: &'a Cluster) -> Option<&'a
 /// Whether the service gets another pulled image under the same tag, or that of a backup.
 pub(crate) fn moves_tag(previous: &ServiceSpec, desired: &Wanted) -> bool {
     let spec = &desired.spec;
-    let restored = label::RESTORED.get(&previous.labels);
+    let restored = previous.deployment.restored;
     !desired.is_built
-        && restored != Some(label::RestoredTag::Shared)
+        && restored != Some(RestoredTag::Shared)
         && previous.name == spec.name
         && has_same_name(previous, spec)
         && (image_of(previous) != image_of(spec) || restored.is_some())

@@ -43,7 +43,7 @@ impl ActionRunner {
 
     /// The mounts that the node adds to the task for the paths that its image declares.
     fn image_mounts(&self, task: &Task, image: &str) -> Vec<Mount> {
-        let image = task.keeps_image_volumes().then(|| self.images.resolve_for_task(image));
+        let image = task.keeps_image_volumes.then(|| self.images.resolve_for_task(image));
         let Some(Ok(image)) = image else { return Vec::new() };
         image.config.volumes.iter().filter_map(|path| task.image_mount(path)).collect()
     }

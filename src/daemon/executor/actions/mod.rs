@@ -30,7 +30,6 @@ use skep_model::data_name::DataName;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
 use skep_model::security::registry_auth::RegistryAuth;
@@ -203,7 +202,7 @@ impl ActionRunner {
             let new = TaskRecord { task, networks, local_sequence, fence, image, boot_id };
             new.replace(&self.data)?;
             // After a crash at this point, the recovery adopts them.
-            if !old.keeps_image_volumes() && new.task.should_run() {
+            if !old.keeps_image_volumes && new.task.should_run() {
                 self.adopt_image_volumes(&new.task, &image.to_string());
             }
             Ok(())
@@ -322,7 +321,7 @@ impl ActionRunner {
         image: &ImageRecord,
     ) -> Result<ContainerInputs, StepError> {
         let mut container = prepare.container.clone();
-        let kept = image.config.volumes.iter().filter(|_| prepare.task.keeps_image_volumes());
+        let kept = image.config.volumes.iter().filter(|_| prepare.task.keeps_image_volumes);
         for mount in kept.filter_map(|path| prepare.task.image_mount(path)) {
             // The image may name a path twice, and a mount's target may be a template.
             if container.mounts.iter().all(|it| clean_path(&it.target) != mount.target) {
@@ -342,7 +341,7 @@ impl ActionRunner {
             container,
             lasting_id: prepare.task.container,
             awaits_client: prepare.task.awaits_client(),
-            claimed_binds: DataLabels::read(&prepare.task.service_labels).binds,
+            claimed_binds: prepare.task.deployment.data.binds.clone(),
             files: prepare.files.clone(),
             resources: prepare.task.spec.resources.clone(),
             log: prepare.task.spec.log.clone(),
@@ -373,7 +372,7 @@ impl ActionRunner {
         if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
             self.refuse_second_writer(&record)?;
             // A bind source may have been lost, or fenced by a move, since the preparation.
-            let claimed = DataLabels::read(&record.task.service_labels).binds;
+            let claimed = record.task.deployment.data.binds.clone();
             let mounts = &record.task.spec.container.mounts;
             self.data_store
                 .volumes()

@@ -14,7 +14,6 @@ use skep_model::engine::volume::{
 };
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::volume_copy::{LEVEL, Mismatch};
 
@@ -255,8 +254,7 @@ impl Planner<'_> {
     /// from a new directory would leave a claim behind.
     pub(super) fn obsolete_claims(&self, service: &Planned<'_>) -> Vec<BindClaim> {
         let previous = service.old.as_ref().and_then(|old| old.service.previous_spec.as_ref());
-        let previous =
-            previous.map(|spec| DataLabels::read(&spec.labels).binds).unwrap_or_default();
+        let previous = previous.map(|spec| spec.deployment.data.binds.clone()).unwrap_or_default();
         let (name, mut records) = (service.new.name(), self.catalog.records("/"));
         records.retain(|path, record| {
             let is_mounted = service.old.iter().chain([&service.new]).any(|it| it.mounts(path));

@@ -100,7 +100,8 @@ impl Planner<'_> {
 
     /// Compares the service with those of the same key in folders that have vanished from this node.
     pub(super) fn check_renamed_folder(&self, service: &Planned<'_>) {
-        let Some((_, key)) = project_and_service(&service.new.spec().labels) else { return };
+        let names = project_and_service(&service.new.spec().labels);
+        let (true, Some((_, key))) = (service.kind().is_compose(), names) else { return };
         for (project, record) in self.catalog.projects() {
             let old = format!("{project}_{key}");
             let last = record.folders.iter().rfind(|it| it.node == Some(self.local));

@@ -30,7 +30,6 @@ use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::DataStatus;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::service::ServiceSpec;
 
@@ -135,7 +134,7 @@ impl<'a> Planner<'a> {
     #[must_use]
     pub fn update(mut self, spec: &ServiceSpec) -> Vec<Problem> {
         let mut service = Planned::new(self.catalog, 0, spec.clone(), MountContext::default());
-        let mut binds = DataLabels::read(&spec.labels).binds;
+        let mut binds = spec.deployment.data.binds.clone();
         binds.retain(|path| service.new.mounts(path));
         service.set_binds(binds);
         self.services.push(service);

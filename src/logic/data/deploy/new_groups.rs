@@ -9,7 +9,6 @@ use std::cmp::Reverse;
 
 use skep_base::id::NodeId;
 use skep_model::kind::ServiceKind;
-use skep_model::label;
 use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::HOST_GATEWAY;
 use skep_model::volume_copy::BIND_LEVEL;
@@ -50,7 +49,7 @@ impl Placement<'_> {
 
     /// The node that an earlier deploy has chosen. It may have an image volume that it has yet to report.
     fn earlier_choice(&self) -> Option<NodeId> {
-        let choice = |it: &&Planned<'_>| label::PREFERRED_NODE.get(&it.old.as_ref()?.spec().labels);
+        let choice = |it: &&Planned<'_>| it.old.as_ref()?.spec().deployment.data.preferred_node;
         self.members.iter().find_map(choice)
     }
 

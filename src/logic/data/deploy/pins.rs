@@ -3,7 +3,6 @@
 
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::volume_copy::LEVEL;
 
@@ -13,7 +12,7 @@ use super::service::{Definition, Planned};
 
 /// The node to which an earlier deploy pinned the service.
 pub(super) fn of(service: &Definition<'_>) -> Option<NodeId> {
-    label::PINNED_NODE.get(&service.spec().labels)
+    service.spec().deployment.pinned_node
 }
 
 impl Planner<'_> {

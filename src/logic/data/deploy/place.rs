@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
-use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::name::Name;
 use skep_model::problem::Problem;
 use skep_model::task::Task;
@@ -48,7 +46,7 @@ impl Planner<'_> {
             members.extend(rest.extract_if(.., |planned| {
                 group.services().any(|member| member.id == planned.new.service.id)
             }));
-            self.label_group(&members);
+            self.record_group(&members);
             let size = if self.is_separated(&members) { 1 } else { members.len() };
             all.extend(members.chunks(size).map(|members| self.follow_data(members)));
         }
@@ -56,7 +54,7 @@ impl Planner<'_> {
         all
     }
 
-    fn label_group(&self, members: &[&Planned<'_>]) {
+    fn record_group(&self, members: &[&Planned<'_>]) {
         let mut group = BTreeSet::new();
         let mut constraints = BTreeSet::new();
         for member in members.iter().filter(|_| members.len() > 1) {
@@ -64,12 +62,10 @@ impl Planner<'_> {
             constraints.extend(&member.new.task.spec.placement.constraints);
         }
         for service in members.iter().filter(|_| self.catalog.has_level(LEVEL, &[])) {
-            DataLabels {
-                binds: service.binds.clone(),
-                group: group.iter().cloned().collect(),
-                constraints: constraints.iter().copied().cloned().collect(),
-            }
-            .write(&mut service.result.borrow_mut().labels);
+            let data = &mut service.result.borrow_mut().data;
+            data.binds.clone_from(&service.binds);
+            data.group = group.iter().cloned().collect();
+            data.constraints = constraints.iter().copied().cloned().collect();
         }
     }
 
@@ -317,16 +313,11 @@ impl Planner<'_> {
             nodes.first().filter(|_| placement.is_chosen && catalog.has_level(BIND_LEVEL, &[]));
         for service in &placement.members {
             let mut result = service.result.borrow_mut();
-            if let Some(old) = &service.old {
-                label::PREFERRED_NODE.copy(&old.spec().labels, &mut result.labels);
-                label::MOVES.copy(&old.spec().labels, &mut result.labels);
-            }
-            if let Some(node) = chosen {
-                label::PREFERRED_NODE.set(&mut result.labels, *node);
-            }
-            if placement.follows {
-                label::MOVES.set(&mut result.labels, 0);
-            }
+            let old = service.old.as_ref().map(|old| &old.spec().deployment.data);
+            let preferred = chosen.copied().or_else(|| old?.preferred_node);
+            result.data.preferred_node = preferred.map(|node| node.to_string()).unwrap_or_default();
+            result.data.moves =
+                if placement.follows { Some(0) } else { old.and_then(|it| it.moves) };
             result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
             result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();
             let is_new = placement

@@ -10,7 +10,6 @@ use skep_model::engine::deploy::{MountContext, ServiceDataPlan};
 use skep_model::host_path::{is_configuration_file, may_hold_data};
 use skep_model::kind::ServiceKind;
 use skep_model::label::Label;
-use skep_model::local_data::DataLabels;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, Mount, MountKind, Service, ServiceSpec};
@@ -94,7 +93,7 @@ impl<'a> Definition<'a> {
 
     /// Whether the labels claim this host path.
     pub(super) fn lists(&self, path: &DataName) -> bool {
-        DataLabels::read(&self.spec().labels).binds.contains(path)
+        self.spec().deployment.data.binds.contains(path)
     }
 
     /// The volumes and host paths in which its tasks can change data, wherever those are stored.
@@ -201,11 +200,12 @@ impl<'a> Planned<'a> {
         Self { new, old, context, eligible, binds, result, is_bystander }
     }
 
-    /// Also labels the new definition, so that the rules see its binds.
+    /// Also records them in the new definition, so that the rules see them.
     pub(super) fn set_binds(&mut self, binds: Vec<DataName>) {
         self.binds.clone_from(&binds);
-        let labels = DataLabels { binds, group: self.shared_names(), constraints: Vec::new() };
-        labels.write(&mut self.new.service.to_mut().spec.labels);
+        let group = self.shared_names();
+        let data = &mut self.new.service.to_mut().spec.deployment.data;
+        (data.binds, data.group) = (binds, group);
     }
 
     /// Other services have a copy of each volume on every node that runs one of their tasks.

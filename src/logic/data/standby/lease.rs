@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use skep_base::id::NodeId;
-use skep_model::label;
+use skep_model::deployment::Deployment;
 use skep_model::lease::{EXTENDED_LEVEL, Lease};
 use skep_model::node::{Node, Role};
 use skep_model::problem::Problem;
-use skep_model::service::{Labels, OnDisconnect, TaskSpec};
+use skep_model::service::{OnDisconnect, TaskSpec};
 use skep_model::standby::{LEVEL, Standby};
 
 use crate::store::Store;
@@ -46,7 +46,7 @@ pub(crate) fn has_quorum_without(nodes: &[&Node], lost: Option<NodeId>) -> bool 
     surviving > seats.len() / 2
 }
 
-/// The lease that a task on `node` needs for the `standbys` of its data. `labels` are those of its
+/// The lease that a task on `node` needs for the `standbys` of its data. `deployment` is that of its
 /// service. A failover that can never happen needs none.
 ///
 /// An older node would enforce a short lease, so the task gets one while it may run on such a node.
@@ -55,14 +55,14 @@ pub(crate) fn required_lease(
     store: &Store,
     standbys: &[&Standby],
     spec: &TaskSpec,
-    labels: &Labels,
+    deployment: &Deployment,
     node: Option<NodeId>,
 ) -> Option<Lease> {
     if spec.on_disconnect == OnDisconnect::Stop {
         return None;
     }
     let (delay, node_level) = if standbys.is_empty() {
-        let delay = label::FAILOVER_AFTER.get(labels)?;
+        let delay = deployment.failover_after?;
         // A node from before standbys would ignore the lease.
         (delay, store.nodes().map(|it| it.feature_level()).min().filter(|it| *it >= LEVEL)?)
     } else {

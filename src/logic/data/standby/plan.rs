@@ -287,7 +287,7 @@ fn new_leases(store: &Store, record: &Standby, services: &[&Service]) -> Vec<Lea
     let lease = |service: &&Service| match service.spec.task.on_disconnect {
         OnDisconnect::Stop => Some(Lease::short(&service.spec.task)),
         OnDisconnect::Keep => {
-            required_lease(store, &standbys, &service.spec.task, &service.spec.labels, None)
+            required_lease(store, &standbys, &service.spec.task, &service.spec.deployment, None)
         }
     };
     services.iter().filter_map(lease).collect()

@@ -7,7 +7,6 @@ use skep_base::units::bytes_size;
 use skep_model::data_name::DataName;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::volume::{DataSize, DataStatus, FreeSpace};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::standby::{
     EXCLUSION_LEVEL, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
@@ -46,8 +45,8 @@ pub fn add_command(
     let mut excluded = exclusions(&group, request, &old)?;
     let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
     let is_wanted = |root: &DataName| root.contains(&name) || request.include.contains(root);
-    let labels = group.services().map(|service| &service.spec.labels);
-    let in_file = Vec::from_iter(labels.flat_map(|labels| label::STANDBY_EXCLUDED.get(labels)));
+    let deployments = group.services().map(|service| &service.spec.deployment);
+    let in_file = Vec::from_iter(deployments.flat_map(|it| it.standby_excluded.clone()));
     let mut added = group.roots();
     added.retain(|root| !excluded.contains(root));
     excluded

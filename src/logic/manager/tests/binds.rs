@@ -139,7 +139,7 @@ fn an_exited_run_prevents_neither_a_move_nor_a_takeover() {
     swarm.create("job", &["extra"], |it| {
         with_bind(it, "/srv");
         it.mode = Mode::ReplicatedJob { max_concurrent: 1, total: 1 };
-        skep_model::compose_labels::mark(&mut it.labels, "app", "tool", true);
+        skep_model::fixture::mark_compose_service(it, "app", "tool", true);
     });
     let presence = [(NodeId::new(1), Presence::Absent)].into();
     let plan = takeover::plan(swarm.0.manager.store(), NodeId::new(3), &presence);

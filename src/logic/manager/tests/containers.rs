@@ -1,7 +1,7 @@
 //! Containers that outlive their tasks, on a manager with three workers.
 
 use skep_base::id::TaskId;
-use skep_model::compose_labels::mark_recreated;
+
 use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
 use skep_model::node::Availability;
 use skep_model::service::{FailureAction, Mode, PublishMode, RestartCondition, UpdateOrder};
@@ -18,7 +18,7 @@ impl Swarm {
     fn with_project(level: u32, mode: Mode, condition: RestartCondition) -> Self {
         let mut swarm = Self::at_level(level, &[]);
         swarm.create("web", &[], |spec| {
-            skep_model::compose_labels::mark(&mut spec.labels, "app", "web", false);
+            skep_model::fixture::mark_compose_service(spec, "app", "web", false);
             spec.task.container.labels = spec.labels.clone();
             (spec.mode, spec.task.restart.condition) = (mode, condition);
         });
@@ -77,9 +77,7 @@ fn a_container_lasts_until_its_definition_or_node_changes() {
         (
             "recreate",
             |swarm, _| {
-                swarm
-                    .0
-                    .update_service("web", |spec| mark_recreated(&mut spec.task.container.labels))
+                swarm.0.update_service("web", |spec| spec.task.container.options.recreations += 1)
             },
             false,
         ),

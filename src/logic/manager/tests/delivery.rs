@@ -74,7 +74,7 @@ fn secret(id: u128, bytes: usize) -> Object {
         id,
         meta,
         name,
-        labels,
+        annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
         data,
         templating: false,
         as_written: Default::default(),
@@ -142,8 +142,15 @@ fn credentials_and_autolock_are_pushed_when_they_change() {
 fn references_must_exist_and_fit_into_memory() {
     let (id, name, data) = (ConfigId::new(1), "c1".to_owned(), vec![b'x'; 1_000_000]);
     let (meta, labels) = Default::default();
-    let config =
-        Config { id, meta, name, labels, data, templating: false, as_written: Default::default() };
+    let config = Config {
+        id,
+        meta,
+        name,
+        annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
+        data,
+        templating: false,
+        as_written: Default::default(),
+    };
     assert!(format!("{config:?}").len() < 100, "Debug omits the data");
     let store = fixture::store(vec![secret(1, 1), Object::Config(config.into())]);
     let check = |secrets: &[u128], configs: Vec<u128>| {

@@ -336,7 +336,7 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
     let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
     let payload = crate::command::Payload {
         name,
-        labels,
+        annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
         data,
         templating: false,
         as_written: Default::default(),

@@ -14,7 +14,7 @@ impl Swarm {
     fn with_script(volumes: &[&str]) -> (Self, Task) {
         let mut swarm = Self::at_level(RestartPolicy::ON_INTERRUPTION_LEVEL, volumes);
         swarm.create("script", volumes, |spec| {
-            skep_model::compose_labels::mark(&mut spec.labels, "app", "script", false);
+            skep_model::fixture::mark_compose_service(spec, "app", "script", false);
             spec.task.container.labels = spec.labels.clone();
             spec.task.restart.condition = RestartCondition::None;
             spec.task.restart.on_interruption = true;

@@ -4,8 +4,8 @@
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
+use skep_model::deployment::DataPlan;
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::node::{Availability, NodeSpec, NodeState};
 use skep_model::service::sharing::Share;
 use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
@@ -86,8 +86,7 @@ impl Swarm {
 
 pub(super) fn with_bind(spec: &mut ServiceSpec, source: &str) {
     let (source, propagation) = (source.to_owned(), Propagation::Rprivate);
-    DataLabels { binds: vec![DataName::new(&source)], ..DataLabels::default() }
-        .write(&mut spec.labels);
+    spec.deployment.data.binds = vec![DataName::new(&source)];
     let kind = MountKind::Bind { source, propagation, non_recursive: false };
     spec.task.container.mounts.push(Mount::new("/bind".to_owned(), false, kind));
 }
@@ -274,7 +273,7 @@ fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
     let node = NodeId::new(2).to_string();
     swarm.create("app", &[], |it| {
         it.task.placement.constraints.push(format!("node.id=={node}"));
-        label::PINNED_NODE.set(&mut it.labels, node.parse().unwrap());
+        it.deployment.pinned_node = Some(node.parse().unwrap());
     });
     swarm.set_state(2, NodeState::Down);
     swarm.assert_waits("app", "the service's files are on pi2, which is down");
@@ -283,13 +282,13 @@ fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
 #[test]
 fn a_group_is_placed_before_its_last_member_exists_and_moves_as_one() {
     let mut swarm = Swarm::at_level(LEVEL, &[]);
-    let labels = DataLabels {
+    let plan = DataPlan {
         group: vec!["aa".into(), "bb".into()],
         constraints: vec!["node.hostname!=pi1".to_owned(), "node.hostname!=pi2".to_owned()],
-        ..DataLabels::default()
+        ..DataPlan::default()
     };
     for (service, volumes) in [("a", &["aa"][..]), ("b", &["bb"]), ("backup", &["aa", "bb"])] {
-        swarm.create(service, volumes, |it| labels.write(&mut it.labels));
+        swarm.create(service, volumes, |it| it.deployment.data = plan.clone());
     }
     swarm.assert_runs_on(&["a", "b", "backup"], "pi3");
     swarm.describe(3, vec![copy("aa", 1, 0), copy("bb", 2, 0)], &[]);
@@ -388,7 +387,7 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
     let mut swarm = Swarm::at_level(LEVEL, &[]);
     swarm.create("s_db", &[], in_stack);
     let first = swarm.0.task("s_db.1");
-    assert!(first.keeps_image_volumes());
+    assert!(first.keeps_image_volumes);
     let volume = NodeVolume { image_path: "/var/db".to_owned(), ..copy("s_db_var-db_1", 11, 0) };
     swarm.describe(1, vec![volume], &[]);
     swarm.0.update_service("s_db", |it| it.task.placement.max_replicas = 5);
@@ -406,7 +405,7 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
         it.mode = Mode::Replicated { replicas: 2 };
     });
     swarm.create("plain", &[], |_| {});
-    assert!(["s_web.1", "plain.1"].iter().all(|it| !swarm.0.task(it).keeps_image_volumes()));
+    assert!(["s_web.1", "plain.1"].iter().all(|it| !swarm.0.task(it).keeps_image_volumes));
 }
 
 #[test]
@@ -436,7 +435,7 @@ fn the_replica_that_remains_of_several_keeps_its_image_volumes() {
     let first = swarm.0.task("s_db.1").id;
     scale(&mut swarm, 1);
     let remaining = swarm.0.task("s_db.1");
-    assert!(remaining.id == first && remaining.is_active() && remaining.keeps_image_volumes());
+    assert!(remaining.id == first && remaining.is_active() && remaining.keeps_image_volumes);
 }
 
 #[test]
@@ -465,8 +464,8 @@ fn a_single_replica_returns_to_the_slot_of_its_image_volume() {
 #[test]
 fn a_move_takes_the_volumes_in_the_group_label() {
     let mut swarm = Swarm::at_level(LEVEL, &["aa", "bb"]);
-    let labels = DataLabels { group: vec!["aa".into(), "bb".into()], ..DataLabels::default() };
-    swarm.create("a", &["aa"], |it| labels.write(&mut it.labels));
+
+    swarm.create("a", &["aa"], |it| it.deployment.data.group = vec!["aa".into(), "bb".into()]);
     swarm.start("aa", 2).unwrap();
     assert_eq!(swarm.current().volumes, ["aa", "bb"]);
 }
@@ -628,7 +627,7 @@ fn a_drain_keeps_a_compose_group_until_the_successor_of_its_owner_is_prepared() 
         [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
         for (name, mode) in [("vpn", "shareable"), ("app", "service:vpn")] {
             swarm.create(name, if has_data && name == "app" { &["data"] } else { &[] }, |it| {
-                skep_model::compose_labels::mark(&mut it.task.container.labels, name, name, false);
+                skep_model::fixture::mark_compose(&mut it.task.container, name, name, false);
                 it.task.container.options.sharing.network = Share::parse(mode).unwrap();
             });
         }
@@ -662,7 +661,7 @@ fn a_drain_keeps_compose_services_that_share_a_tmpfs_until_their_successors_are_
     [2, 3].into_iter().for_each(|node| swarm.set_availability(node, Availability::Pause));
     for name in ["a", "b"] {
         swarm.create(name, &[], |it| {
-            skep_model::compose_labels::mark(&mut it.task.container.labels, name, name, false);
+            skep_model::fixture::mark_compose(&mut it.task.container, name, name, false);
             with_tmpfs(it);
         });
     }

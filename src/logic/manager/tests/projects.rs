@@ -9,7 +9,7 @@ use crate::fixture;
 impl Harness {
     fn create_in_project(&mut self, project: &str, image: &str, is_run: bool) {
         let mut spec = fixture::spec(&format!("{project}_db"), image, 0);
-        skep_model::compose_labels::mark(&mut spec.labels, project, "db", is_run);
+        skep_model::fixture::mark_compose_service(&mut spec, project, "db", is_run);
         self.send_command(Command::CreateService { spec: Box::new(spec.validate().unwrap()) });
     }
 

@@ -2,7 +2,6 @@
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::label;
 use skep_model::lease::{EXTENDED_LEVEL, Lease};
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::{OnDisconnect, ServiceSpec};
@@ -127,7 +126,7 @@ fn the_first_task_of_a_deploy_gets_the_lease_of_its_future_standby() {
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.connect(3, &[], level_of_pi3);
         swarm.create("db", &["data"], |spec| {
-            label::FAILOVER_AFTER.set(&mut spec.labels, Span::from_secs(120));
+            spec.deployment.failover_after = Some(Span::from_secs(120));
         });
         let first = swarm.0.task("db.1");
         assert_eq!(first.lease(), first_lease);

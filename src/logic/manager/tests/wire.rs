@@ -22,9 +22,11 @@ use skep_model::cluster::{Cluster, ClusterSpec};
 use skep_model::container::{ContainerStanding, ReplicaCommand};
 use skep_model::data_name::DataName;
 use skep_model::fixture as sample;
+use skep_model::lease::StandbyLease;
 use skep_model::network::{Network, NetworkSpec};
 use skep_model::node::{Node, Role};
 use skep_model::object::Object;
+use skep_model::payload::Annotations;
 use skep_model::protocol::delivery::{Content, Delivery, Key};
 use skep_model::service::Confinement::{AppArmor, SeLinux, Seccomp, SystemPaths};
 use skep_model::service::sharing::{Share, Sharing};
@@ -105,7 +107,7 @@ fn commands() -> Vec<Command> {
     let (labels, version) = (|| labels.clone(), 300);
     let payload = Payload {
         name: name(),
-        labels: labels(),
+        annotations: labels().into(),
         data: data(),
         templating: true,
         as_written: Default::default(),
@@ -140,8 +142,8 @@ fn commands() -> Vec<Command> {
         Command::RemoveNode { id, force: true },
         Command::CreateSecret(Box::new(payload.clone())),
         Command::CreateConfig(Box::new(payload)),
-        Command::LabelSecret { id: SecretId::new(6), version, labels: labels() },
-        Command::LabelConfig { id: ConfigId::new(7), version, labels: labels() },
+        Command::LabelSecret { id: SecretId::new(6), version, annotations: labels().into() },
+        Command::LabelConfig { id: ConfigId::new(7), version, annotations: labels().into() },
         Command::RemoveSecret { id: SecretId::new(6) },
         Command::RemoveConfig { id: ConfigId::new(7) },
         Command::SetResource { kind: kind(), name: name(), payload: data() },
@@ -833,6 +835,24 @@ fn data_guards_need_level_14() {
     let entry = sample::entry(vec![Object::Service(Box::new(service)); 2]);
     golden.add("data-guards", &entry, codec::encode_entry, codec::decode_entry);
     expect_file!["../../../../tests/data/wire/data-guards-level-14.txt"].assert_eq(&golden.text);
+}
+
+#[test]
+fn level_14_has_fields_instead_of_labels() {
+    let mut golden = Golden::new(14);
+    let (mut service, mut task) = (sample::service(), sample::task());
+    (service.spec.deployment, task.deployment) = (sample::deployment(), sample::deployment());
+    sample::mark_compose_service(&mut service.spec, "shop", "web", true);
+    let options = &mut service.spec.task.container.options;
+    (options.name, options.expose, options.recreations) = ("db".into(), vec!["80".into()], 2);
+    task.keeps_image_volumes = true;
+    task.standby_lease = Some(StandbyLease::Extended { stop_after: Span::from_secs(110) });
+    task.run_stop_after = Some(Span::from_secs(15));
+    let objects = vec![Object::Service(Box::new(service)), Object::Task(Box::new(task))];
+    golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
+    let annotations = Annotations { version_of: "key".to_owned(), ..Annotations::default() };
+    golden.add_command(Command::LabelSecret { id: SecretId::new(5), version: 300, annotations });
+    expect_file!["../../../../tests/data/wire/typed-state-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]

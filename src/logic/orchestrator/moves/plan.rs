@@ -14,7 +14,6 @@ use std::collections::BTreeSet;
 
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
-use skep_model::label;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::{Mount, Service};
@@ -106,7 +105,7 @@ fn check_follows(
 ) -> Result<(), Problem> {
     let spec = &service.spec;
     let is_member = group.services().any(|member| member.id == service.id);
-    if is_member && label::PINNED_NODE.get(&spec.labels) == Some(from) {
+    if is_member && spec.deployment.pinned_node == Some(from) {
         return Err(Problem::new(format!(
             "an earlier deploy has pinned service {} to its node: deploy its stack again",
             spec.name

@@ -457,7 +457,7 @@ fn shorten_expired_leases(tx: &mut Transaction<'_>, record: &Standby) {
     for task in tasks.filter(|it| it.has_extended_lease() && !it.status.state.is_terminal()) {
         if let Some(task) = tx.edit(task.id) {
             task.set_standby_lease(Some(Lease::short(&task.spec)));
-            task.set_run_lease(None);
+            task.run_stop_after = None;
         }
     }
 }

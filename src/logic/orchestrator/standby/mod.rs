@@ -130,10 +130,12 @@ pub(super) fn check_idle(data: &Catalog<'_>, name: &DataName) -> Result<(), Prob
 fn lease_for(tx: &Transaction<'_>, task: &Task) -> Option<Lease> {
     let standbys = Vec::from_iter(of_task(tx, task));
     let service = tx.service();
-    required_lease(tx.store, &standbys, &task.spec, &service.spec.labels, task.node).or_else(|| {
-        shared_storage::required_lease(&tx.data, &service.spec, task)
-            .filter(|_| restart::may_reschedule(service))
-    })
+    required_lease(tx.store, &standbys, &task.spec, &service.spec.deployment, task.node).or_else(
+        || {
+            shared_storage::required_lease(&tx.data, &service.spec, task)
+                .filter(|_| restart::may_reschedule(service))
+        },
+    )
 }
 
 fn of_task<'a>(tx: &'a Transaction<'_>, task: &'a Task) -> impl Iterator<Item = &'a Standby> {

@@ -75,7 +75,7 @@ pub(super) fn apply_options(spec: &mut ServiceSpec, text: &str) {
             }
             "compose" => {
                 spec.labels.clear();
-                skep_model::compose_labels::mark(&mut spec.labels, value, "web", false);
+                skep_model::fixture::mark_compose_service(spec, value, "web", false);
                 spec.task.container.labels.clone_from(&spec.labels);
             }
             "schedule" => spec.schedule = fixture::schedule(value),

@@ -5,7 +5,6 @@
 
 use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
-use skep_model::label;
 use skep_model::service::{Mount, MountKind};
 use skep_model::task::Task;
 use skep_model::volume_copy::LEVEL;
@@ -45,9 +44,9 @@ pub(super) fn keep_after_scale_down(tx: &mut Transaction<'_>, ids: &[TaskId]) {
     let tasks = ids.iter().filter_map(|id| tx.task(*id));
     // The successor of an outdated task creates the named volumes at the same time.
     let is_unmarked =
-        |task: &&Task| task.is_active() && !task.keeps_image_volumes() && !tx.is_outdated(task);
+        |task: &&Task| task.is_active() && !task.keeps_image_volumes && !tx.is_outdated(task);
     for mut task in tasks.filter(is_unmarked).cloned().collect::<Vec<_>>() {
-        label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, true);
+        task.keeps_image_volumes = true;
         tx.insert(task);
     }
 }
@@ -57,7 +56,7 @@ pub(super) fn add_reported(tx: &mut Transaction<'_>, ids: &[TaskId]) {
     if !keeps_image_volumes(&tx.service().spec) {
         return;
     }
-    let uses_them = |task: &&Task| task.is_active() && task.keeps_image_volumes();
+    let uses_them = |task: &&Task| task.is_active() && task.keeps_image_volumes;
     let tasks = || ids.iter().filter_map(|id| tx.task(*id)).filter(uses_them);
     let nodes = tasks().filter(|task| task.is_assigned()).filter_map(|task| task.node);
     let volumes: Vec<_> = nodes.flat_map(|node| tx.data.reports(node)).collect();

@@ -555,10 +555,11 @@ impl Merge {
                 schedule: None,
                 data_guards: DataGuards {
                     // Only with this guard does a task outside a stack keep its image volumes.
-                    stays_with_volumes: task.keeps_image_volumes()
+                    stays_with_volumes: task.keeps_image_volumes
                         && !skep_model::label::STACK.is_set(&task.service_labels),
                     fences_shared_storage: false,
                 },
+                deployment: task.deployment.clone(),
             },
             previous_spec: None,
             spec_version: REPORTED_VERSION,

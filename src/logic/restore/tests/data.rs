@@ -1,6 +1,5 @@
 //! Tests that cover volumes and bind sources alike, and what the user does before a node returns.
 
-use skep_model::local_data::DataLabels;
 use skep_model::object::ObjectId;
 use skep_model::service::{Mount, MountKind};
 
@@ -25,7 +24,7 @@ fn writer(id: u128, node: u128, name: &str) -> Task {
 pub(super) fn restored_with(name: &str) -> Store {
     let mut service = Service { spec_version: 7, ..fixture::service(1, "web") };
     service.spec.task = writer(10, 2, name).spec;
-    DataLabels { binds: vec![NAMES[1].into()], ..<_>::default() }.write(&mut service.spec.labels);
+    service.spec.deployment.data.binds = vec![NAMES[1].into()];
     let mut record = VolumeRecord::default();
     record.claim("web", &fixture::node(2), None);
     record.require_copy(NodeId::new(2), Stamp { id: 7, generation: 2 }, 2);

@@ -603,7 +603,6 @@ fn a_copy_whose_standby_was_removed_before_the_backup_changes_nothing() {
 
 #[test]
 fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the_restore() {
-    use skep_model::local_data::DataLabels;
     use skep_model::service::{Mount, MountKind};
     for (is_after_restore, holder) in [(false, 3), (true, 2)] {
         let (mut store, mut other) =
@@ -617,7 +616,7 @@ fn a_returning_task_does_not_take_back_a_bind_source_that_was_promoted_after_the
         let kind = MountKind::Bind { source, propagation, non_recursive: false };
         let (mut service, mut old) = (Service::clone(store.service(WEB).unwrap()), task(11, 3));
         old.spec.container.mounts = vec![Mount::new("/d".to_owned(), false, kind)];
-        DataLabels { binds: vec!["/srv".into()], ..<_>::default() }.write(&mut service.spec.labels);
+        service.spec.deployment.data.binds = vec!["/srv".into()];
         apply(&mut store, vec![standby, Object::Service(Box::new(service))], NOW);
         reconnect(&mut store, 3, vec![old]);
         assert!(store.volume(&"/srv".into()).is_claimed_on(NodeId::new(holder)));

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::service::STOP_GRACE;
 use skep_model::service::{Mount, MountKind};
@@ -152,7 +151,7 @@ fn a_stale_record_retains_only_the_claims_on_its_own_data() {
     ] {
         let mut task = fixture::task(1, 1);
         task.status.state = TaskState::Assigned;
-        label::KEEPS_IMAGE_VOLUMES.set(&mut task.service_labels, true);
+        task.keeps_image_volumes = true;
         task.spec.container.mounts.extend(mount);
         let mut worker = preparing(&task, claim);
         step(&mut worker, prepared(&task));

@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use skep_base::id::NetworkId;
 use skep_base::time::Span;
 use skep_model::lease::Lease;
-use skep_model::local_data::DataLabels;
 use skep_model::protocol::route::{Backend, Listener};
 use skep_model::service::{
     Health, NetworkAttachment, OnDisconnect, Port, PublishMode, RestartCondition,
@@ -96,8 +95,7 @@ pub(super) fn apply_options(task: &mut Task, text: &str) {
                 task.spec.container.mounts.push(Mount::new("/data".into(), false, kind));
             }
             "claims" => {
-                DataLabels { binds: vec![value.into()], ..<_>::default() }
-                    .write(&mut task.service_labels);
+                task.deployment.data.binds = vec![value.into()];
             }
             "slot" => task.slot = value.parse().unwrap(),
             "leased" => task.spec.on_disconnect = OnDisconnect::Stop,

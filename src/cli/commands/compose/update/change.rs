@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use skep_model::data_name::DataName;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::image::reference::{Reference, strip_digest};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::update_labels::{RevisionStep, UpdateLabels};
 
@@ -141,7 +140,8 @@ impl Change {
     pub(super) fn apply(&self, spec: &mut ServiceSpec, target: &ServiceSpec) {
         if self.scope == Scope::Image {
             copy_pin(&mut spec.task_template, &target.task_template);
-            label::DEPENDENCIES_CHECKSUM.copy(&target.labels, &mut spec.labels);
+            let checksum = &mut spec.deployment.dependencies_checksum;
+            *checksum = target.deployment.dependencies_checksum.or(*checksum);
         } else {
             self.set_definition(spec, target);
         }
@@ -160,7 +160,8 @@ impl Change {
         let must_restart = target.schedule.is_empty()
             && (target.task_template.force_update > restarts
                 || repeats_migration
-                || label::DEPENDENCIES_CHECKSUM.differs(&spec.labels, &target.labels));
+                || spec.deployment.dependencies_checksum
+                    != target.deployment.dependencies_checksum);
         spec.clone_from(target);
         spec.task_template.force_update = restarts.wrapping_add(must_restart.into());
         let earlier = state.revision_step.unwrap_or_default();

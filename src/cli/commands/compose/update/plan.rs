@@ -8,7 +8,6 @@ use skep_model::engine::node::Node;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::image::reference::strip_digest;
-use skep_model::label;
 use skep_model::problem::Problem;
 
 use super::change::{Change, Stage};
@@ -306,7 +305,7 @@ impl Planner<'_> {
             }
         }
         for (sum, spec) in sums.iter().zip([&mut change.old, &mut change.new]) {
-            label::DEPENDENCIES_CHECKSUM.set(&mut spec.labels, label::Checksum(*sum));
+            spec.deployment.dependencies_checksum = Some(*sum);
         }
         Ok(true)
     }

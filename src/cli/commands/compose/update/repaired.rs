@@ -3,7 +3,6 @@
 
 use skep_model::dependency::Condition;
 use skep_model::engine::service::{Service, ServiceSpec};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::update_labels::UpdateLabels;
 use skep_model::verdict::Verdict;
@@ -59,7 +58,7 @@ fn works(service: &Service, snapshot: &Snapshot, secs: u64) -> bool {
     let is_rolled_back =
         failed_image.is_some() && previous_image.as_deref() == Some(image_of(spec));
     // No task shows the result of a hook.
-    let has_hook = label::POST_START.is_set(&spec.labels);
+    let has_hook = !spec.deployment.post_start.is_empty();
     if spec.stopped || has_hook || is_rolled_back || snapshot.has_outdated(service) {
         return false;
     }

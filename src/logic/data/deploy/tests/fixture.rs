@@ -11,7 +11,6 @@ use skep_model::data_name::DataName;
 use skep_model::engine::deploy::{DeployContext, DeployPlan, MountContext};
 use skep_model::engine::volume::{DataStamp, DataStatus, DataVersion, Fingerprint};
 use skep_model::label;
-use skep_model::local_data::DataLabels;
 use skep_model::network::HOST;
 use skep_model::node::{Availability, Node, NodeState};
 use skep_model::service::{
@@ -69,10 +68,7 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
                 container.mounts.last_mut().unwrap().driver_options = options.into();
             }
             ["arg", arg] => container.args.push(arg.into()),
-            ["compose"] => {
-                skep_model::compose_labels::mark(&mut container.labels, "", "", false);
-                spec.labels.extend(container.labels.clone());
-            }
+            ["compose"] => skep_model::fixture::mark_compose_service(&mut spec, "", "", false),
             ["gateway"] => container.hosts.push("host-gateway host".into()),
             ["host"] => spec.task.networks.push(NetworkAttachment {
                 network: HOST,
@@ -84,18 +80,16 @@ fn service(text: &str) -> (ServiceSpec, MountContext) {
                 path_in_container: String::new(),
                 permissions: String::new(),
             }),
-            ["once"] => skep_model::compose_labels::mark(&mut spec.labels, "True", "True", true),
+            ["once"] => skep_model::fixture::mark_compose_service(&mut spec, "True", "True", true),
             ["skipped"] => context.is_skipped = true,
             ["job"] => spec.mode = JOB,
             ["scheduled"] => (spec.mode, spec.schedule) = (JOB, fixture::schedule("@daily")),
             ["global"] => spec.mode = Mode::Global,
             ["shared"] => context.shared_binds = true,
             ["image", path] => context.image_volumes.push(path.into()),
-            ["listed", path] => {
-                DataLabels { binds: vec![path.into()], ..<_>::default() }.write(&mut spec.labels)
-            }
-            ["prefers", name] => label::PREFERRED_NODE.set(&mut spec.labels, node(name).id),
-            ["pin", name] => label::PINNED_NODE.set(&mut spec.labels, node(name).id),
+            ["listed", path] => spec.deployment.data.binds = vec![path.into()],
+            ["prefers", name] => spec.deployment.data.preferred_node = Some(node(name).id),
+            ["pin", name] => spec.deployment.pinned_node = Some(node(name).id),
             [source, ref rest @ ..] => {
                 context
                     .relative_paths

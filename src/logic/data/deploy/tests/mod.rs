@@ -1,8 +1,7 @@
 //! Labels, claims, pins, refusals and warnings for small stacks on the nodes `here`, `n2` and `n3`.
 
 use skep_model::data_name::DataName;
-use skep_model::label;
-use skep_model::local_data::DataLabels;
+use skep_model::engine::deployment::DataPlan;
 
 use self::fixture::{Outcome, deploy, node_name};
 
@@ -57,17 +56,13 @@ fn labels_declare_binds_and_groups() {
         ),
         ("a mem, b mem, c nfs, d nfs", "", "|mem|, |mem|, ||, ||"),
     ] {
-        let describe = |DataLabels { binds, group, constraints }| {
+        let describe = |DataPlan { binds, group, constraints, .. }| {
             [DataName::join(&binds, " "), DataName::join(&group, " "), constraints.join(" ")]
                 .join("|")
                 .replace("node.hostname", "only")
         };
-        let found: Vec<_> = deploy(file, facts)
-            .plan
-            .services
-            .iter()
-            .map(|it| describe(DataLabels::read(&it.labels)))
-            .collect();
+        let found: Vec<_> =
+            deploy(file, facts).plan.services.iter().map(|it| describe(it.data.clone())).collect();
         assert_eq!(found.join(", "), expected, "{file} with {facts}");
     }
 }
@@ -510,9 +505,8 @@ fn compose_starts_new_services_where_the_user_expects_them() {
         ("a v, b", "claim v n2 a, level 11", "- -"),
     ] {
         let outcome = deploy(&format!("{} compose", file.replace(", ", " compose, ")), facts);
-        let labels = outcome.plan.services.iter().map(|it| label::PREFERRED_NODE.get(&it.labels));
-        let nodes =
-            Vec::from_iter(labels.map(|id| id.map_or("-", |id| node_name(&id.to_string()))));
+        let ids = outcome.plan.services.iter().map(|it| &it.data.preferred_node);
+        let nodes = Vec::from_iter(ids.map(|id| if id.is_empty() { "-" } else { node_name(id) }));
         assert_eq!(nodes.join(" "), expected, "{file} with {facts}");
         outcome.assert_message("", file);
     }

@@ -1,0 +1,56 @@
+//! Brings the objects that earlier releases have stored or sent into today's types.
+//!
+//! The migrations run inside the decoder of each type. They therefore apply wherever such a value
+//! is read: in log entries, snapshots, backups, task records and messages. No other code sees an old
+//! form.
+//!
+//! | File | Job |
+//! |---|---|
+//! | `labels` | Moves state from the labels of levels up to 13 into fields |
+//! | `level_13` | Writes those forms again, while release 0.10.0 may have to read them |
+
+mod labels;
+mod level_13;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use skep_base::encoding::schema;
+
+use crate::payload::Annotations;
+use crate::project_record::RemovedService;
+use crate::service::ServiceSpec;
+use crate::task::Task;
+
+/// The feature level from which state is stored in fields instead of labels and messages.
+pub const TYPED_STATE_LEVEL: u32 = 14;
+
+/// A type that had another form below [`TYPED_STATE_LEVEL`].
+pub trait Upgrade {
+    /// Converts a value that was decoded from that form.
+    fn upgrade(&mut self);
+}
+
+/// Implements serde's traits for types that derive them with `#[serde(remote = "Self")]`. That
+/// attribute turns the derived code into inherent functions.
+macro_rules! migrated {
+    ($($type:ty),*) => { $(
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let mut value = Self::deserialize(deserializer)?;
+                if schema::current_level() < TYPED_STATE_LEVEL {
+                    value.upgrade();
+                }
+                Ok(value)
+            }
+        }
+
+        impl Serialize for $type {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                level_13::serialize(self, serializer, Self::serialize)
+            }
+        }
+    )* };
+}
+
+migrated!(ServiceSpec, Task, RemovedService, Annotations);

@@ -1,0 +1,165 @@
+//! Compares the fields with the labels that releases up to 0.10.0 store.
+
+use std::fmt::Debug;
+
+use serde::de::DeserializeOwned;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::time::Span;
+
+use super::level_13::Downgrade;
+use super::*;
+use crate::deployment::RestoredTag;
+use crate::fixture;
+use crate::kind::ServiceKind;
+use crate::lease::StandbyLease;
+use crate::service::Labels;
+
+const COMPOSE: &str = "com.docker.compose.project=shop com.docker.compose.service=web";
+
+/// The labels that release 0.10.0 writes for `fixture::deployment`.
+const DEPLOYMENT: &str = r#"skep.auto-remove=true skep.await-client=0 skep.create-only=4
+    skep.container_name=db skep.stack.dependencies=0000beef
+    skep.post_start=[{"User":"app","Privileged":true,"Env":["A=1"],"WorkingDir":"/srv","Cmd":["init"]}]
+    skep.pre_stop=[{"Cmd":["flush"]}] skep.reserved-addresses=10.0.0.2,10.0.0.3 skep.detached=true
+    skep.network-joined=true skep.data.bind.0=/srv/db skep.data.group.0=/srv/db
+    skep.data.group.1=shop_data skep.data.constraint.0=node.role==worker
+    skep.data.node=0000000000000000000000002 skep.data.moves=3
+    skep.stack.node=0000000000000000000000003 skep.standby.failover-after=2m0s
+    skep.standby.exclude.0=shop_cache"#;
+
+fn labels(text: &str) -> Labels {
+    let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// Checks the conversion in both directions, and that the encoder and the decoder use it.
+fn assert_forms<T: Downgrade + Debug + Serialize + DeserializeOwned>(released: &T, typed: &T) {
+    let (mut upgraded, mut downgraded) = (released.clone(), typed.clone());
+    upgraded.upgrade();
+    downgraded.downgrade();
+    assert_eq!((&upgraded, &downgraded), (typed, released));
+    for reader_level in [schema::BASE_LEVEL, 13, FEATURE_LEVEL] {
+        let encoded = schema::encode(typed, reader_level).unwrap();
+        let has_fields = reader_level == FEATURE_LEVEL && typed != released;
+        assert_eq!(encoded.level == TYPED_STATE_LEVEL, has_fields, "{reader_level}");
+        assert_eq!(schema::decode(&encoded.bytes, encoded.level).as_ref(), Some(typed));
+    }
+}
+
+fn spec_with_labels(own: &str, of_container: &str) -> ServiceSpec {
+    let mut spec = fixture::service().spec;
+    (spec.labels, spec.task.container.labels) = (labels(own), labels(of_container));
+    spec
+}
+
+#[test]
+fn the_labels_of_a_deployment_become_fields() {
+    let released = spec_with_labels(
+        &format!("team=a {DEPLOYMENT}"),
+        "tier=b skep.container_name=web skep.expose=80,53/udp skep.recreated=2",
+    );
+    let mut typed = spec_with_labels("team=a", "tier=b");
+    typed.deployment = fixture::deployment();
+    let options = &mut typed.task.container.options;
+    options.name = "web".to_owned();
+    (options.expose, options.recreations) = (vec!["80".into(), "53/udp".into()], 2);
+    assert_forms(&released, &typed);
+}
+
+#[test]
+fn the_labels_of_compose_become_a_kind() {
+    for (one_off, standalone, kind) in [
+        ("", "", ServiceKind::Swarm),
+        ("com.docker.compose.oneoff=False", "", ServiceKind::Compose),
+        ("com.docker.compose.oneoff=True", "", ServiceKind::ComposeRun),
+        ("com.docker.compose.oneoff=False", "skep.standalone=true", ServiceKind::Standalone),
+        ("com.docker.compose.oneoff=True", "skep.standalone=true", ServiceKind::StandaloneOnce),
+    ] {
+        let of_docker = format!("{COMPOSE} {one_off}");
+        let released = spec_with_labels(&format!("{of_docker} {standalone}"), &of_docker);
+        let mut typed = spec_with_labels(&of_docker, &of_docker);
+        typed.task.container.options.kind = kind;
+        assert_forms(&released, &typed);
+    }
+}
+
+#[test]
+fn a_long_list_keeps_its_order() {
+    let items = (0..12).map(|number| format!("skep.data.group.{number}=v{number}"));
+    let released = spec_with_labels(&Vec::from_iter(items).join(" "), "");
+    let mut typed = spec_with_labels("", "");
+    typed.deployment.data.group = (0..12).map(|number| format!("v{number}").into()).collect();
+    assert_forms(&released, &typed);
+}
+
+#[test]
+fn the_labels_of_a_task_become_its_leases() {
+    let extended = StandbyLease::Extended { stop_after: Span::from_secs(110) };
+    for (text, standby_lease, run_stop_after) in [
+        ("skep.standby.fenced=true", Some(StandbyLease::Short), None),
+        ("skep.standby.fenced=1m50s", Some(extended), None),
+        ("skep.run.lease=15s", None, Some(Span::from_secs(15))),
+    ] {
+        let service_labels = labels(&format!("{text} skep.keep-image-volumes=true {DEPLOYMENT}"));
+        let released = Task { service_labels, ..fixture::task() };
+        let typed = Task {
+            service_labels: Labels::new(),
+            deployment: fixture::deployment(),
+            keeps_image_volumes: true,
+            standby_lease,
+            run_stop_after,
+            ..fixture::task()
+        };
+        assert_forms(&released, &typed);
+    }
+}
+
+#[test]
+fn the_first_replica_of_an_early_stack_keeps_its_image_volumes() {
+    let stack = "com.docker.stack.namespace=shop";
+    let refused = "com.docker.stack.namespace=shop skep.keep-image-volumes=false";
+    for (text, slot, expected) in
+        [(stack, 1, true), (stack, 2, false), ("", 1, false), (refused, 1, false)]
+    {
+        let mut task = Task { service_labels: labels(text), slot, ..fixture::task() };
+        task.upgrade();
+        assert_eq!(task.keeps_image_volumes, expected, "{text} {slot}");
+        let encoded = schema::encode(&task, 13).unwrap();
+        assert_eq!(schema::decode(&encoded.bytes, 13.min(encoded.level)), Some(task));
+    }
+}
+
+#[test]
+fn a_rebuilt_service_passes_no_lease_to_its_tasks() {
+    let mut spec = spec_with_labels("skep.standby.fenced=true skep.keep-image-volumes=true", "");
+    spec.upgrade();
+    assert_eq!(spec, spec_with_labels("", ""));
+}
+
+#[test]
+fn the_labels_of_removed_services_and_payloads_become_fields() {
+    let of_docker = format!("{COMPOSE} com.docker.compose.oneoff=False");
+    for (text, tag) in [("true", RestoredTag::Own), ("shared-tag", RestoredTag::Shared)] {
+        let with_labels = |text: &str| RemovedService { labels: labels(text), ..<_>::default() };
+        let released = with_labels(&format!("{of_docker} skep.restored={text}"));
+        let (kind, restored) = (ServiceKind::Compose, Some(tag));
+        assert_forms(&released, &RemovedService { kind, restored, ..with_labels(&of_docker) });
+    }
+    let typed = Annotations { labels: labels("a=b"), version_of: "shop_key".to_owned() };
+    assert_forms(&labels("a=b skep.stack.version-of=shop_key").into(), &typed);
+}
+
+#[test]
+fn a_label_of_the_user_never_becomes_state() {
+    let one_off = format!("{COMPOSE} com.docker.compose.oneoff=True");
+    let own = DEPLOYMENT.split_whitespace().chain(["skep.standalone=true", "skep.run.lease=1h"]);
+    let of_container = [one_off.as_str(), "skep.container_name=db", "skep.recreated=1"];
+    let specs = own
+        .map(|text| spec_with_labels(text, ""))
+        .chain(of_container.map(|text| spec_with_labels("", text)));
+    for spec in specs {
+        let encoded = schema::encode(&spec, schema::BASE_LEVEL).unwrap();
+        assert_eq!(encoded.level, TYPED_STATE_LEVEL, "{:?}", spec.labels);
+        assert_eq!(schema::decode(&encoded.bytes, encoded.level), Some(spec));
+    }
+}
