@@ -11,10 +11,10 @@ use skep_model::entry::{Change, Entry};
 use skep_model::object::Object;
 
 /// An [`Entry`] of the store.
-pub(crate) const STORE_ENTRY: Kind = Kind(192);
+pub(crate) const STORE_ENTRY: Kind = Kind::STORE_ENTRY;
 
 /// A snapshot of the store.
-pub(crate) const STORE_SNAPSHOT: Kind = Kind(193);
+pub(crate) const STORE_SNAPSHOT: Kind = Kind::STORE_SNAPSHOT;
 
 /// The layout version of both kinds.
 const VERSION: u16 = 3;

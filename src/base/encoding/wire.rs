@@ -26,140 +26,156 @@ pub const SNAPSHOT_BYTES_MAX: usize = 256 << 20;
 /// The largest payload of one record of the log. Above the largest proposal (1.5 MiB).
 pub const RECORD_BYTES_MAX: usize = 2 << 20;
 
-/// The type of a payload. Numbers are never reused.
+/// The type of a payload. Numbers are never reused, with the one exception of [`Self::VIRTUAL_IPS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Kind(pub u16);
 
-impl Kind {
+/// Declares the constants of [`Kind`] from rows of `NAME = number;`.
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $visibility:vis $name:ident = $number:literal;)*) => {
+        impl Kind {
+            $($(#[$doc])* $visibility const $name: Self = Self($number);)*
+
+            /// The name and the kind of each row.
+            #[cfg(test)]
+            const ALL: &[(&str, Self)] = &[$((stringify!($name), Self::$name)),*];
+        }
+    };
+}
+
+kinds! {
     // 1–63: records of the log.
     /// [`Entry`].
-    pub const ENTRY: Self = Self(1);
+    pub ENTRY = 1;
     /// [`HardState`].
-    pub(crate) const HARD_STATE: Self = Self(2);
+    pub(crate) HARD_STATE = 2;
     /// [`LogRecord::SnapshotMark`].
-    pub(crate) const SNAPSHOT_MARK: Self = Self(3);
+    pub(crate) SNAPSHOT_MARK = 3;
     /// [`LogRecord::Truncated`].
-    pub(crate) const TRUNCATED: Self = Self(4);
+    pub(crate) TRUNCATED = 4;
     /// [`LogRecord::TruncationRepaired`].
-    pub(crate) const TRUNCATION_REPAIRED: Self = Self(5);
+    pub(crate) TRUNCATION_REPAIRED = 5;
     // 64–127: state files.
     /// The encryption key of the Raft log.
-    pub const LOG_KEY: Self = Self(64);
+    pub LOG_KEY = 64;
     /// This node's identity.
-    pub const NODE: Self = Self(65);
+    pub NODE = 65;
     /// The worker's persisted state for one task.
-    pub const TASK: Self = Self(66);
+    pub TASK = 66;
     // 67 is reserved.
     /// One image of the store.
-    pub const IMAGE: Self = Self(68);
+    pub IMAGE = 68;
     /// One volume.
-    pub const VOLUME: Self = Self(69);
+    pub VOLUME = 69;
     /// The driver options of one volume.
-    pub const VOLUME_OPTIONS: Self = Self(82);
+    pub VOLUME_OPTIONS = 82;
     /// The ID and generation of a node's copy of a volume.
-    pub const VOLUME_STAMP: Self = Self(110);
+    pub VOLUME_STAMP = 110;
     /// The claims on a node's copies, and the copies that the user removed.
-    pub const NODE_CLAIMS: Self = Self(111);
+    pub NODE_CLAIMS = 111;
     /// The restore points of a standby copy.
-    pub const STANDBY_STATE: Self = Self(112);
+    pub STANDBY_STATE = 112;
     /// The stamps of a node's bind sources.
-    pub const BIND_STAMPS: Self = Self(113);
+    pub BIND_STAMPS = 113;
     /// The disks that hold a node's bind sources.
-    pub const DATA_DISKS: Self = Self(126);
+    pub DATA_DISKS = 126;
     /// The content that a configuration bind last had in common with the copy that services use.
-    pub const BIND_BASELINE: Self = Self(119);
+    pub BIND_BASELINE = 119;
     /// How many rounds have changed each volume and bind source of a holder.
-    pub const ROUND_COUNTERS: Self = Self(114);
+    pub ROUND_COUNTERS = 114;
     /// What the holder has reported with a standby's last round.
-    pub const ROUND_ORIGIN: Self = Self(115);
+    pub ROUND_ORIGIN = 115;
     /// The damaged files that a verification has found after a promotion.
-    pub const VERIFICATION_RESULT: Self = Self(137);
+    pub VERIFICATION_RESULT = 137;
     /// The latest move of one volume from or to this node.
-    pub const VOLUME_TRANSFER: Self = Self(97);
+    pub VOLUME_TRANSFER = 97;
     /// Names of the volumes that a task uses.
-    pub const TASK_VOLUMES: Self = Self(74);
+    pub TASK_VOLUMES = 74;
     /// The worker's fence and address book.
-    pub const WORKER: Self = Self(70);
+    pub WORKER = 70;
     /// The last known manager addresses.
-    pub const MANAGERS: Self = Self(72);
+    pub MANAGERS = 72;
     /// A node's key, certificate and roots.
-    pub const CREDENTIALS: Self = Self(71);
+    pub CREDENTIALS = 71;
     /// Key material that unlocks an autolocked manager.
-    pub const VAULT: Self = Self(73);
+    pub VAULT = 73;
     /// The gossip generation: the number of starts on this node.
-    pub const GENERATION: Self = Self(76);
+    pub GENERATION = 76;
     /// The last received gossip keys.
-    pub const GOSSIP_KEYS: Self = Self(77);
+    pub GOSSIP_KEYS = 77;
     /// The subnets that the host has been on.
-    pub const HOST_SUBNETS: Self = Self(78);
+    pub HOST_SUBNETS = 78;
     /// The interface that `--listen-addr` has named.
-    pub const LISTEN_INTERFACE: Self = Self(79);
+    pub LISTEN_INTERFACE = 79;
     /// The token's root and the host names with which a node has joined.
-    pub const JOIN: Self = Self(120);
+    pub JOIN = 120;
     /// The mapping from names to images.
-    pub const IMAGE_NAMES: Self = Self(80);
+    pub IMAGE_NAMES = 80;
     /// An unpacked layer.
-    pub const IMAGE_LAYER: Self = Self(81);
+    pub IMAGE_LAYER = 81;
     /// The root digests of the images, and their origins.
-    pub const IMAGE_ROOTS: Self = Self(85);
+    pub IMAGE_ROOTS = 85;
     /// When the user has set each tag of the image store.
-    pub const IMAGE_TAG_TIMES: Self = Self(86);
+    pub IMAGE_TAG_TIMES = 86;
     /// An encrypted secret, config or registry credential of this node's tasks.
-    pub const SEALED_COPY: Self = Self(90);
+    pub SEALED_COPY = 90;
     /// The key of those copies.
-    pub const SEALED_KEY: Self = Self(91);
+    pub SEALED_KEY = 91;
     // 128–191: frames between the processes of one node.
     // 192–: what the log's entries and the snapshots hold.
     /// An entry of the store.
-    pub const STORE_ENTRY: Self = Self(192);
+    pub STORE_ENTRY = 192;
     /// A snapshot of the store.
-    pub const STORE_SNAPSHOT: Self = Self(193);
+    pub STORE_SNAPSHOT = 193;
     /// A Raft message.
-    pub const RAFT_MESSAGE: Self = Self(194);
+    pub RAFT_MESSAGE = 194;
     /// A no-op entry.
-    pub const RAFT_NOOP: Self = Self(195);
+    pub RAFT_NOOP = 195;
     /// A membership entry.
-    pub const RAFT_MEMBERS: Self = Self(196);
+    pub RAFT_MEMBERS = 196;
     /// A store snapshot with its membership.
-    pub const RAFT_SNAPSHOT: Self = Self(197);
+    pub RAFT_SNAPSHOT = 197;
     /// A command that a manager forwards to the leader.
-    pub const COMMAND: Self = Self(198);
+    pub COMMAND = 198;
     /// The leader's response.
-    pub const COMMAND_RESPONSE: Self = Self(199);
+    pub COMMAND_RESPONSE = 199;
     /// A worker's assignments.
-    pub const ASSIGNMENTS: Self = Self(200);
+    pub ASSIGNMENTS = 200;
     /// A worker's status report.
-    pub const REPORT: Self = Self(201);
+    pub REPORT = 201;
     /// A node's description.
-    pub const DESCRIPTION: Self = Self(202);
+    pub DESCRIPTION = 202;
     /// Service mesh data for a node.
-    pub const MESH: Self = Self(206);
+    pub MESH = 206;
     /// Root, secrets and keys of the cluster.
-    pub const CLUSTER_TRUST: Self = Self(203);
+    pub CLUSTER_TRUST = 203;
     /// The autolock key.
-    pub const AUTOLOCK: Self = Self(204);
+    pub AUTOLOCK = 204;
     /// The workers' reporting interval.
-    pub const DISPATCHER: Self = Self(205);
+    pub DISPATCHER = 205;
     /// The nodes that hold a volume.
-    pub const VOLUME_RECORD: Self = Self(207);
+    pub VOLUME_RECORD = 207;
     /// The credentials for one image repository.
-    pub const REGISTRY_AUTH: Self = Self(208);
+    pub REGISTRY_AUTH = 208;
     /// The digests of tags that the leader has resolved.
-    pub const IMAGE_TAGS: Self = Self(220);
+    pub IMAGE_TAGS = 220;
     /// What outlives the services of a Compose project.
-    pub const PROJECT_RECORD: Self = Self(221);
+    pub PROJECT_RECORD = 221;
     /// The progress of a restore from a backup.
-    pub const RESTORE_RECORD: Self = Self(230);
+    pub RESTORE_RECORD = 230;
     /// What a node runs, for the leader of a restored cluster.
-    pub const LOCAL_STATE: Self = Self(231);
+    pub LOCAL_STATE = 231;
     /// The highest fences that a store can have sent to absent nodes.
-    pub const FENCE_RECORD: Self = Self(232);
+    pub FENCE_RECORD = 232;
     /// A move of volumes between nodes.
-    pub const VOLUME_MOVE: Self = Self(215);
+    pub VOLUME_MOVE = 215;
     /// A standby copy of a group of volumes.
-    pub const STANDBY: Self = Self(216);
+    pub STANDBY = 216;
     /// The virtual IPs of the services on a node's networks.
-    pub const VIRTUAL_IPS: Self = Self(221);
+    ///
+    /// This kind shares its number with [`Self::PROJECT_RECORD`], and released data has both. No
+    /// reader meets both: this kind is a state file, and the other is a payload in the store.
+    pub VIRTUAL_IPS = 221;
     // 256–: frames between nodes, which `model/protocol/peer/message.rs` declares.
 }
 
@@ -502,6 +518,17 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn kinds_are_unique_apart_from_one_released_pair() {
+        let mut shared = Vec::new();
+        for (index, (name, kind)) in Kind::ALL.iter().enumerate() {
+            assert!(kind.0 < 256, "{name} has a number of the peer protocol");
+            let earlier = Kind::ALL[..index].iter().filter(|(_, other)| other == kind);
+            shared.extend(earlier.map(|(other, _)| (*other, *name)));
+        }
+        assert_eq!(shared, [("PROJECT_RECORD", "VIRTUAL_IPS")]);
     }
 
     #[test]

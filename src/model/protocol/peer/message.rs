@@ -53,6 +53,9 @@ macro_rules! messages {
             $(pub const $t_kind: Kind = Kind($t_id);)*
             $(pub const $o_kind: Kind = Kind($o_id);)*
             $(pub const $e_kind: Kind = Kind($e_id);)*
+
+            #[cfg(test)]
+            pub(crate) const ALL: &[Kind] = &[$($t_kind,)* $($o_kind,)* $($e_kind,)*];
         }
 
         /// The content of one frame.

@@ -302,6 +302,14 @@ fn the_instance_reaches_only_peers_at_level_13() {
 }
 
 #[test]
+fn kinds_are_unique_and_above_those_of_stored_data() {
+    for (index, kind) in kinds::ALL.iter().enumerate() {
+        assert!(kind.0 >= 256, "{kind:?} is in the range of stored data");
+        assert!(!kinds::ALL[..index].contains(kind), "{kind:?} is declared twice");
+    }
+}
+
+#[test]
 fn oversized_or_unknown_frames_are_rejected() {
     let mut out = vec![7];
     let long = Message::Raft(vec![0; MEMBER_BYTES_MAX + 1]).encode_into(1, &mut out);
