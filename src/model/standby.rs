@@ -360,12 +360,8 @@ pub struct Round {
     pub reason: Reason,
     pub max_pause: Span,
     pub history_bytes: u64,
-    /// The cluster and both nodes can read compact undo logs and compressed blocks. The flag
-    /// travels after the request.
-    #[serde(skip)]
-    pub is_compact: bool,
-    /// The leader runs the slices of comparisons, so the round reads only changed files. This flag
-    /// also travels after the request.
+    /// The leader runs the slices of comparisons, so the round reads only changed files. The flag
+    /// is the last field of the request's message.
     #[serde(skip)]
     pub has_slices: bool,
 }
@@ -395,7 +391,7 @@ pub struct Summary {
     pub has_links: bool,
     /// The last pass found no change, so the round needed no pause.
     pub was_quiet: bool,
-    /// This field and the later ones travel after their messages, and only the leader has them.
+    /// Only the leader has this field and the later ones. It takes them from other messages.
     #[serde(skip)]
     pub method: Method,
     /// What the standby writes in a day, on average.

@@ -1,7 +1,7 @@
 //! Makes a directory tree on one node identical to a tree on another, over a byte stream.
 //!
 //! `rounds` does that for standbys and most moves, and `replica` keeps a standby's copy. The rest of
-//! this page describes the stateless pass of `send` and `receive`, which every release knows.
+//! this page describes the stateless pass of `send` and `receive`.
 //!
 //! The sender walks its tree in name order and sends each entry's metadata. It splits file content
 //! into holes and chunks, and sends one hash per chunk. The receiver hashes the same range of its
@@ -31,6 +31,8 @@ extern crate skep_base;
 
 mod compress;
 mod content;
+mod fields;
+mod level_13;
 mod metadata;
 mod protocol;
 mod receive;
@@ -50,10 +52,7 @@ use skep_model::standby::FailureKind;
 use skep_os::disk::is_full;
 
 pub use self::compress::Compressor;
-pub use self::protocol::{
-    Channel, FrameReader, Message, Offer, Operation, Request, WITH_ROUNDS, round_features,
-    with_features, write_frame,
-};
+pub use self::protocol::{Channel, FrameReader, Message, Offer, Operation, Request, write_frame};
 pub use self::receive::receive;
 pub use self::send::send;
 pub use self::space::{Space, Usage};

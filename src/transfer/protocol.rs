@@ -1,8 +1,12 @@
 //! The messages of a volume transfer.
 //!
 //! A frame is a 32-bit little-endian length and a [`Message`] in postcard encoding. The bytes of a
-//! block follow their message within the frame. Only append to these types: an incompatible change
-//! needs a new route.
+//! block follow their message within the frame. A missing or malformed field is an error.
+//!
+//! The leader relays between two nodes that may run different releases, so a stream has no feature
+//! level. Only append to these types: an incompatible change needs a new route. A reader skips the
+//! bytes after the last field that it knows. The leader requests a new action only from nodes that
+//! have its feature level.
 //!
 //! ```text
 //! manager → both     Request
@@ -13,9 +17,7 @@
 //! The entries of a directory follow it in ascending order, up to its `Leave`. `Hole` and `Chunk`
 //! messages follow a regular file until they cover its size. The source responds to each `Differs`,
 //! in order, with `Block` messages and `ChunkEnd`. Either node may end with `Busy` or `Failed`.
-//! The name of a [`FailureKind`](skep_model::standby::FailureKind) follows `Failed`. Older releases
-//! neither send nor read it. A `Problem` frame may follow either message in the same write. Older
-//! releases stop reading before it.
+//! A `Problem` follows both messages in the same write.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -24,15 +26,16 @@ use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::restore_point::Point;
 use skep_model::service::Labels;
-use skep_model::standby::{NodeRequest, Round};
+use skep_model::standby::{FailureKind, NodeRequest};
 
 use super::content::Hash;
+use super::fields::{fixed_width, kind_name, standby_request};
 use super::metadata::Metadata;
 use super::replica::{Member, State};
 use super::rounds::Change;
 use super::rounds::exchange::RoundMessage;
 use super::space::Usage;
-use super::{Compressor, PassError};
+use super::{Compressor, PassError, level_13};
 
 /// A longer frame ends the transfer.
 const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -48,32 +51,6 @@ const FLUSH_WORK_BYTES: u64 = 256 << 10;
 
 /// The work of opening a file, in bytes of content.
 const FILE_WORK_BYTES: u64 = 8 << 10;
-
-/// Follows `Request`, `Offer` and `Accept` if their senders, and those before, agree to use rounds.
-/// An older release ignores it.
-pub const WITH_ROUNDS: &[u8] = &[1];
-
-/// Follow a request to send or receive a round whose `is_compact` is set, or also its `has_slices`.
-const WITH_COMPRESSION: &[u8] = &[1, 1];
-const WITH_SLICES: &[u8] = &[1, 1, 1];
-
-/// The bytes that follow a request for this round.
-pub const fn round_features(round: &Round) -> &'static [u8] {
-    match round {
-        Round { has_slices: true, .. } => WITH_SLICES,
-        Round { is_compact: true, .. } => WITH_COMPRESSION,
-        _ => WITH_ROUNDS,
-    }
-}
-
-/// A received round, with the flags from the bytes that have followed its request.
-pub fn with_features(round: Round, features: &[u8]) -> Round {
-    Round {
-        is_compact: features.starts_with(WITH_COMPRESSION),
-        has_slices: features.starts_with(WITH_SLICES),
-        ..round
-    }
-}
 
 /// What a manager asks of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +78,8 @@ pub struct Offer {
     pub usage: Usage,
     /// Set from the final pass on. It stays the same until a container uses the volume again.
     pub freeze_token: Option<u64>,
+    /// The files follow in [rounds](super::rounds), and not in a stateless pass.
+    pub has_rounds: bool,
 }
 
 /// Identifies a file with several names on the source: its device and inode numbers.
@@ -124,7 +103,12 @@ pub enum Message {
     Done,
     /// The request failed, but may succeed later.
     Busy(String),
-    Failed(String),
+    /// Repeating the request would fail again.
+    Failed {
+        text: String,
+        #[serde(with = "kind_name")]
+        kind: FailureKind,
+    },
     Offer(Offer),
     Accept,
     /// The bytes of content that are compared or sent so far. Only the manager uses it.
@@ -159,26 +143,48 @@ pub enum Message {
     },
     ChunkEnd,
     End,
-    /// Replaces `Request`. This message and the later ones need feature level 9.
-    Standby(NodeRequest),
-    /// Precedes a round, once for each name of the request. The disk space that a new member takes
-    /// may follow, as 8 little-endian bytes.
-    Member(Member),
+    /// Replaces `Request`.
+    Standby(#[serde(with = "standby_request")] NodeRequest),
+    /// Precedes a round, once for each name of the request.
+    Member {
+        member: Member,
+        /// The disk space of a member that may not have had its first round, or else 0.
+        #[serde(with = "fixed_width")]
+        new_disk_bytes: u64,
+    },
     Round(RoundMessage),
     Change(Change),
-    /// Starts a history. This message and the next need feature level 11.
-    History(Box<State>),
+    /// Starts a history.
+    History {
+        state: Box<State>,
+        /// When a switchover published the sender's files, in microseconds, or else 0.
+        publication_clock: u64,
+    },
     /// A restore point. The changes of each of its segments follow, up to `End`.
     Point(Point),
-    /// Frames of changes follow as one deflate stream. Only a compact undo log has it.
+    /// Frames of changes follow as one deflate stream. Only an undo log has it.
     Compressed,
-    /// The fields of the text in the preceding `Busy` or `Failed`.
+    /// The problem whose text the preceding `Busy` or `Failed` has.
     Problem(Problem),
 }
 
-/// Writes a message and the bytes that follow it.
+impl Message {
+    /// Whether the rest of the message's frame is file content or compressed data.
+    const fn has_data(&self) -> bool {
+        matches!(
+            self,
+            Self::Block { .. }
+                | Self::Change(_)
+                | Self::Round(RoundMessage::CompressedBlock(_))
+                | Self::Compressed
+        )
+    }
+}
+
+/// Writes a message and its data. Only a block or a compressed stream has data.
 pub fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::Result<()> {
-    let encoded = postcard::to_vec(message).map_err(io::Error::other)?;
+    let mut encoded = postcard::to_vec(message).map_err(io::Error::other)?;
+    encoded.extend_from_slice(level_13::rounds_marker(message));
     let length = u32::try_from(encoded.len() + data.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
     out.write_all(&encoded)?;
@@ -189,7 +195,7 @@ pub fn write_frame(out: &mut dyn Write, message: &Message, data: &[u8]) -> io::R
 pub struct FrameReader<'a> {
     input: BufReader<&'a mut dyn Read>,
     frame: Vec<u8>,
-    /// Where the bytes after the last message start.
+    /// Where the data of the last message starts.
     data_start: usize,
 }
 
@@ -210,21 +216,26 @@ impl<'a> FrameReader<'a> {
         }
         self.frame.resize(length, 0);
         self.input.read_exact(&mut self.frame).map_err(PassError::Connection)?;
-        let (message, data) = postcard::take_from_bytes(&self.frame)
+        self.frame.extend_from_slice(level_13::omitted_bytes(&self.frame));
+        let (message, rest) = postcard::take_from_bytes::<Message>(&self.frame)
             .map_err(|error| PassError::protocol(&format!("an invalid message: {error}")))?;
-        self.data_start = length - data.len();
+        let data_bytes = if message.has_data() { rest.len() } else { 0 };
+        self.data_start = self.frame.len() - data_bytes;
         Ok(message)
     }
 
-    /// The problem whose `text` the last message had. Never waits for a node that sends no fields.
-    pub fn read_problem(&mut self, text: &str) -> Problem {
-        match (!self.is_drained()).then(|| self.read()) {
-            Some(Ok(Message::Problem(fields))) => Problem::from_text(text, [&fields]),
-            _ => Problem::new(text),
+    /// Reads the problem that follows a `Busy` or `Failed` with this `text`.
+    pub fn read_problem(&mut self, text: &str) -> Result<Problem, PassError> {
+        if level_13::has_omitted_problem(self) {
+            return Ok(Problem::new(text));
+        }
+        match self.read()? {
+            Message::Problem(problem) => Ok(problem),
+            _ => Err(PassError::protocol("a failure without its problem")),
         }
     }
 
-    /// The bytes that followed the last message.
+    /// The data of the last message.
     pub fn data(&self) -> &[u8] {
         self.frame.get(self.data_start..).unwrap_or_default()
     }
@@ -241,7 +252,7 @@ pub struct Channel<'a> {
     output: BufWriter<&'a mut dyn Write>,
     /// The work behind the messages in the buffer.
     unflushed_work: u64,
-    /// Set if the other node and the leader can read [`RoundMessage::CompressedBlock`].
+    /// If set, a block that shrinks is sent as [`RoundMessage::CompressedBlock`].
     pub compressor: Option<Compressor>,
 }
 
@@ -279,8 +290,8 @@ impl<'a> Channel<'a> {
             self.flush()?;
         }
         match self.reader.read()? {
-            Message::Busy(reason) => Err(PassError::Busy(reason.into())),
-            Message::Failed(reason) => Err(PassError::Failed(reason.into())),
+            Message::Busy(text) => Err(PassError::Busy(text.into())),
+            Message::Failed { text, .. } => Err(PassError::Failed(text.into())),
             message => Ok(message),
         }
     }
@@ -293,7 +304,7 @@ impl<'a> Channel<'a> {
         }
     }
 
-    /// The bytes that followed the last message.
+    /// The data of the last message.
     pub fn data(&self) -> &[u8] {
         self.reader.data()
     }

@@ -6,10 +6,8 @@ use std::sync::Arc;
 use skep_base::id::{ClusterId, NodeId};
 use skep_logic::volume_moves::io::Failure;
 use skep_model::event::{Event, Kind, Scope};
-use skep_model::standby::{FailureKind, NodeAction, NodeRequest};
-use skep_transfer::{
-    FrameReader, Message, Operation, PassError, WITH_ROUNDS, round_features, write_frame,
-};
+use skep_model::standby::FailureKind;
+use skep_transfer::{FrameReader, Message, Operation, PassError, write_frame};
 
 use crate::host::Host;
 use crate::rpc::{RpcClient, SlowFetches};
@@ -33,15 +31,8 @@ impl Links {
         work: &dyn Fn(&UnixStream) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let lost = |_error| Failure::Disconnected(node);
-        let features = match &request {
-            Message::Standby(NodeRequest {
-                action: NodeAction::SendRound(round) | NodeAction::ReceiveRound(round),
-                ..
-            }) => round_features(round),
-            _ => WITH_ROUNDS,
-        };
         let run = |socket: UnixStream| {
-            write_frame(&mut &socket, &request, features).map_err(lost)?;
+            write_frame(&mut &socket, &request, &[]).map_err(lost)?;
             work(&socket)
         };
         if node != self.node {
@@ -77,17 +68,14 @@ pub(super) fn failure(
     response: Result<Message, PassError>,
     reader: &mut FrameReader<'_>,
 ) -> Failure {
-    match response {
-        Ok(Message::Busy(text)) => Failure::Unavailable(node, reader.read_problem(&text)),
-        Ok(Message::Failed(text)) => {
-            let sent = str::from_utf8(reader.data()).ok().and_then(FailureKind::from_name);
-            Failure::Refused(node, FailureKind::decode(sent, &text), reader.read_problem(&text))
+    let reported = response.and_then(|message| match message {
+        Message::Busy(text) => Ok(Failure::Unavailable(node, reader.read_problem(&text)?)),
+        Message::Failed { text, kind } => {
+            Ok(Failure::Refused(node, kind, reader.read_problem(&text)?))
         }
-        Ok(_) => {
-            Failure::Refused(node, FailureKind::Other, "it sent an unexpected response".into())
-        }
-        Err(error) => failure_from_error(node, error),
-    }
+        _ => Err(PassError::Failed("it sent an unexpected response".into())),
+    });
+    reported.unwrap_or_else(|error| failure_from_error(node, error))
 }
 
 fn failure_from_error(node: NodeId, error: PassError) -> Failure {
@@ -127,12 +115,8 @@ mod tests {
         for has_fields in [true, false] {
             let mut frames = Vec::new();
             let kind = FailureKind::OlderSource;
-            write_frame(
-                &mut frames,
-                &Message::Failed(problem.to_string()),
-                kind.as_str().as_bytes(),
-            )
-            .unwrap();
+            let failed = Message::Failed { text: problem.to_string(), kind };
+            write_frame(&mut frames, &failed, &[]).unwrap();
             if has_fields {
                 write_frame(&mut frames, &Message::Problem(problem.clone()), &[]).unwrap();
             }

@@ -87,7 +87,8 @@ fn forward(
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, to);
     loop {
         let message = match reader.read() {
-            last @ (Ok(Message::Busy(_) | Message::Failed(_) | Message::Request(_)) | Err(_)) => {
+            last @ (Ok(Message::Busy(_) | Message::Failed { .. } | Message::Request(_))
+            | Err(_)) => {
                 // Flushing could block on a node that is waiting for its disk.
                 drop(output.into_parts());
                 return Err(failure(node, last, &mut reader));
@@ -97,15 +98,14 @@ fn forward(
         match &message {
             Message::Offer(it) => progress.total.store(it.usage.content_bytes, Ordering::Relaxed),
             Message::Progress(done) => progress.done.store(*done, Ordering::Relaxed),
-            Message::Round(RoundMessage::Commit(it)) => {
-                let method = postcard::from_bytes(reader.data()).unwrap_or_default();
-                *progress.summary.lock() = Summary { method, ..*it };
+            Message::Round(RoundMessage::Commit(commit)) => {
+                *progress.summary.lock() = Summary { method: commit.method, ..commit.summary };
             }
             Message::Round(RoundMessage::Comparing) => progress.summary.lock().has_more_work = true,
-            Message::Round(RoundMessage::Stored(clock)) => {
+            Message::Round(RoundMessage::Stored { source_clock, daily_bytes }) => {
                 let mut summary = progress.summary.lock();
-                summary.source_clock = *clock;
-                summary.daily_bytes = postcard::from_bytes(reader.data()).unwrap_or_default();
+                summary.source_clock = *source_clock;
+                summary.daily_bytes = *daily_bytes;
             }
             Message::Change(_) => {
                 _ = progress.done.fetch_add(reader.data().len() as u64, Ordering::Relaxed)
@@ -113,8 +113,10 @@ fn forward(
             _ => {}
         }
         let is_done = message == Message::Done;
-        let is_for_leader =
-            matches!(message, Message::Round(RoundMessage::Comparing | RoundMessage::Stored(_)));
+        let is_for_leader = matches!(
+            message,
+            Message::Round(RoundMessage::Comparing | RoundMessage::Stored { .. })
+        );
         // The other node may be waiting for a message that has preceded one for the leader.
         let written =
             if is_for_leader { Ok(()) } else { write_frame(&mut output, &message, reader.data()) }

@@ -44,24 +44,19 @@ impl DataStore {
     }
 }
 
-/// Sends the result of a request. `Busy` makes the leader retry. `Failed` does not, and has
-/// the kind of the failure as its data.
+/// Sends the result of a request. `Busy` makes the leader retry, and `Failed` does not.
 fn respond(channel: &mut Channel<'_>, error: Option<&PassError>) -> Result<(), PassError> {
-    let (message, kind) = match error {
-        None => (Message::Done, ""),
-        Some(PassError::Failed(reason)) => {
-            (Message::Failed(reason.to_string()), FailureKind::Other.as_str())
-        }
-        Some(PassError::FailedWith(kind, reason)) => {
-            (Message::Failed(reason.to_string()), kind.as_str())
-        }
-        Some(error @ (PassError::Busy(_) | PassError::Connection(_))) => {
-            (Message::Busy(error.to_string()), "")
-        }
+    let Some(error) = error else {
+        channel.send(&Message::Done)?;
+        return channel.flush();
     };
-    channel.send_data(&message, kind.as_bytes())?;
-    if let Some(problem) = error.map(PassError::problem).filter(|problem| problem.has_fields()) {
-        channel.send(&Message::Problem(problem))?;
-    }
+    let text = error.to_string();
+    let message = match error {
+        PassError::Failed(_) => Message::Failed { text, kind: FailureKind::Other },
+        PassError::FailedWith(kind, _) => Message::Failed { text, kind: *kind },
+        PassError::Busy(_) | PassError::Connection(_) => Message::Busy(text),
+    };
+    channel.send(&message)?;
+    channel.send(&Message::Problem(error.problem()))?;
     channel.flush()
 }

@@ -10,8 +10,7 @@ use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::service::Labels;
 use skep_model::standby::{
-    COMPACT_LOG_LEVEL, Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL,
-    Standby, Summary,
+    Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL, Standby, Summary,
 };
 use skep_model::update_labels::PLAIN_ROUND_SUFFIX;
 
@@ -125,7 +124,6 @@ impl Rounds {
             reason,
             max_pause,
             history_bytes: record.settings.history_bytes,
-            is_compact: has_level(COMPACT_LOG_LEVEL),
             // A switchover relies on one round that compares all files.
             has_slices: has_level(SLICE_LEVEL) && record.phase != Phase::Verifying,
         })

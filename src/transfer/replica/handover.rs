@@ -55,8 +55,8 @@ impl Replica {
     ) -> Result<(), PassError> {
         self.forget_damaged_points();
         let state = State { members, points: Vec::new(), ..self.state.clone() };
-        let published = postcard::to_vec(&self.publication_clock()).unwrap_or_default();
-        channel.send_data(&Message::History(Box::new(state)), &published)?;
+        let publication_clock = self.publication_clock();
+        channel.send(&Message::History { state: Box::new(state), publication_clock })?;
         let former = self.state.former_members().iter().fold(Tree::default(), |tree, name| {
             tree.with(name, self.former_dir().join(Tree::key(name)).join("_data"))
         });
@@ -72,7 +72,7 @@ impl Replica {
         self.require_complete()?;
         self.forget_damaged_points();
         let state = State { node: sender, points: Vec::new(), ..self.state.clone() };
-        channel.send(&Message::History(Box::new(state)))?;
+        channel.send(&Message::History { state: Box::new(state), publication_clock: 0 })?;
         self.send_points_and_files(&self.tree(&self.stored_members()), channel)
     }
 
@@ -109,22 +109,22 @@ impl Replica {
         reserve: u64,
         channel: &mut Channel<'_>,
     ) -> Result<Memory, PassError> {
-        let sent = match channel.receive()? {
-            Message::History(sent) if sent.holder == empty.node => *sent,
-            _ => return Err(PassError::protocol("the history of another node's files")),
+        let Message::History { state: sent, publication_clock } = channel.receive()? else {
+            return Err(PassError::protocol("no history"));
         };
-        // An older release does not send the time of its publication.
-        let memory = Memory::with_source_clock(postcard::from_bytes(channel.data()).unwrap_or(0));
+        if sent.holder != empty.node {
+            return Err(PassError::protocol("the history of another node's files"));
+        }
         if self.state.id > empty.id
             || self.is_complete()
             || self.received_history(empty.id)?.is_some()
         {
             return Err(PassError::Failed("the node already has a history".into()));
         }
-        let state = self.receive_points(empty, sent, reserve, channel)?;
+        let state = self.receive_points(empty, *sent, reserve, channel)?;
         self.receive_files(&state, &state.former_members(), reserve, channel)?;
         Self { directory: self.directory.join("undo"), state }.save()?;
-        Ok(memory)
+        Ok(Memory::with_source_clock(publication_clock))
     }
 
     /// Makes a kept history this node's copy. `empty` has the id, name and node of the new standby.
@@ -134,7 +134,7 @@ impl Replica {
         reserve: u64,
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
-        let Message::History(sent) = channel.receive()? else {
+        let Message::History { state: sent, .. } = channel.receive()? else {
             return Err(PassError::protocol("no history"));
         };
         // A repeated delivery replaces the first, because a restore may have added a point since.

@@ -54,7 +54,7 @@ impl Replica {
             match removal {
                 Removal::Oldest => drop(self.state.points.remove(0)),
                 Removal::Merge(range) => {
-                    let merged = self.merge(range, reserve, round.is_compact);
+                    let merged = self.merge(range, reserve);
                     may_merge = merged.is_ok();
                     log_err!(warn, merged, "cannot merge restore points");
                 }
@@ -88,16 +88,10 @@ impl Replica {
     }
 
     /// Appends the logs of these points to that of the point before them.
-    fn merge(
-        &mut self,
-        range: std::ops::Range<usize>,
-        reserve: u64,
-        is_compact: bool,
-    ) -> Result<(), PassError> {
+    fn merge(&mut self, range: std::ops::Range<usize>, reserve: u64) -> Result<(), PassError> {
         let disk = std::fs::File::open(&self.directory).map_err(self.failed())?;
         let space = Space::unsized_copy(&disk, reserve);
-        let mut writer =
-            LogWriter::open(self.log(&self.state.points[range.start - 1]), space, is_compact)?;
+        let mut writer = LogWriter::open(self.log(&self.state.points[range.start - 1]), space)?;
         let appended =
             self.state.points[range.clone()].iter().try_for_each(|it| writer.append(&self.log(it)));
         let kept = &mut self.state.points[range.start - 1];

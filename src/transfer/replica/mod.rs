@@ -40,7 +40,7 @@ use skep_os::disk::state_file;
 use skep_os::tree::remove_tree;
 
 use super::rounds::checksums::{ChecksumLog, Checksummed, PointId};
-use super::rounds::exchange::{self, Begin};
+use super::rounds::exchange::{self, Begin, Commit};
 use super::rounds::undo::{Log, LogWriter, Recorder};
 use super::rounds::{Applier, Sink, Tree, comparison};
 use super::{Channel, Message, PassError, Space};
@@ -64,7 +64,7 @@ pub struct Member {
 pub type Members = BTreeMap<DataName, Member>;
 
 /// The summary of a round, or `None` if the round was suspended.
-type Received = Result<Option<Summary>, PassError>;
+type Received = Result<Option<Commit>, PassError>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
@@ -180,8 +180,7 @@ impl Replica {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let (begin, names) = (Begin::receive(channel)?, Vec::from_iter(members.keys().cloned()));
-        let counts = exchange::announced_counts(channel);
-        let is_rewound = self.check_origin(round, &members, counts.as_ref())?;
+        let is_rewound = self.check_origin(round, &members, begin.counts.as_ref())?;
         self.delete_kept_history()?;
         let checksums = memory.checksums.take().filter(ChecksumLog::is_unchanged);
         let is_known = begin.continues(std::mem::take(&mut memory.token))
@@ -200,8 +199,10 @@ impl Replica {
             let reason = "files of the copy were deleted or damaged, so all data is copied again";
             return Err(PassError::FailedWith(FailureKind::LostCopy, reason.into()));
         }
-        let checksums = checksums.filter(|_| is_known);
-        let mut checksums = checksums.map_or_else(|| self.open_checksums(&names), Ok)?;
+        let mut checksums = match checksums {
+            Some(checksums) if is_known => checksums,
+            _ => self.open_checksums(&names)?,
+        };
         let is_same_source = !is_rewound && self.state.holder == Some(round.holder);
         let kept = if is_same_source { self.kept_members(&members) } else { Vec::new() };
         let is_replaced = !is_same_source || kept.len() < self.state.members.len();
@@ -216,22 +217,23 @@ impl Replica {
         }
         let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);
         let space = || Space::unsized_copy(&disk, reserve);
-        let summary = self.apply(round, &tree, &space, &mut memory.size, &mut |sink| {
+        let commit = self.apply(&tree, &space, &mut memory.size, &mut |sink| {
             let sink = &mut Checksummed { sink, log: &mut checksums };
             exchange::receive(&begin, &tree, sink, channel)
         })?;
-        if let Some(summary) = summary {
+        let has_time = commit.is_some() && round.is_routine();
+        if let Some(Commit { summary, origin, .. }) = commit {
             let before = self.state.clone();
             (self.state.id, self.state.holder, self.state.members) =
                 (id, Some(round.holder), members);
             self.add_point(round, summary, is_replaced)?;
             self.commit(&before, &tree, &mut checksums)?;
-            exchange::committed_origin(channel)
-                .map_or(Ok(()), |it| self.store_origin(round, &it))?;
+            if let Some(origin) = origin {
+                self.store_origin(round, &origin)?;
+            }
             memory.source_clock = summary.source_clock;
             self.limit_history(round, &before, reserve);
         }
-        let has_time = summary.is_some() && round.is_routine();
         memory.checksums = if has_time { checksums.maintain(&tree) } else { Some(checksums) };
         (memory.token, memory.context) = (begin.next_token, (self.newest(), names));
         channel.send(&Message::Accept)
@@ -292,7 +294,6 @@ impl Replica {
     /// Writes the changes of a round, which `receive` passes to its sink. Keeps `size` up to date.
     fn apply<'a>(
         &self,
-        round: &Round,
         tree: &Tree,
         space: &dyn Fn() -> Space<'a>,
         size: &mut Size,
@@ -300,14 +301,14 @@ impl Replica {
     ) -> Received {
         let mut applier = Applier::new(tree, space());
         let Some(log) = self.open_log()? else {
-            return Ok(receive(&mut applier)?.inspect(|it| *size = it.size));
+            return Ok(receive(&mut applier)?.inspect(|it| *size = it.summary.size));
         };
-        let log = LogWriter::open(log, space(), round.is_compact)?;
-        let summary = receive(&mut Recorder::new(applier, log, size))?;
-        if summary.is_some_and(|it| it.size != *size) {
+        let log = LogWriter::open(log, space())?;
+        let commit = receive(&mut Recorder::new(applier, log, size))?;
+        if commit.as_ref().is_some_and(|it| it.summary.size != *size) {
             return Err(PassError::Failed("the standby copy has lost files".into()));
         }
-        Ok(summary)
+        Ok(commit)
     }
 
     /// Undoes an unfinished round. Fails unless the files are then those of the newest point.

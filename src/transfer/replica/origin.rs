@@ -1,5 +1,5 @@
 //! What the holder has reported with the copy's last round: its [counters](super::super::rounds::counters),
-//! and whether it was shutting down. Older releases ignore this file.
+//! and whether it was shutting down.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

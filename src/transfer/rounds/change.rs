@@ -39,7 +39,7 @@ pub enum Change {
     /// Within a pass, each path occurs once, and after its directory.
     EndOfPass,
     /// A part of a block of the last `Put`, from this sector on. Its bytes follow the message. Only
-    /// a compact undo log stores it, so it needs feature level 11.
+    /// an undo log stores it.
     Part {
         block: u32,
         sector: u8,

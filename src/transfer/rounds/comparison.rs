@@ -51,7 +51,8 @@ pub fn send(
     deadline: Instant,
     channel: &mut Channel<'_>,
 ) -> Result<(), PassError> {
-    let begin = Begin { token: index.token, next_token: index.token, seed: index.seed };
+    let begin =
+        Begin { token: index.token, next_token: index.token, seed: index.seed, counts: None };
     channel.send(&Message::Round(RoundMessage::Begin(begin)))?;
     channel.expect(&Message::Accept)?;
     if let Some(comparison) = &mut index.comparison {

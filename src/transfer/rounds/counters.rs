@@ -34,9 +34,8 @@ static FILE_LOCK: Mutex<()> = Mutex::new(());
 /// The number of rounds that have changed each root, by the root's key. A missing entry means 0.
 pub(crate) type Counts = BTreeMap<Vec<u8>, u64>;
 
-/// What the source reports about itself when it commits a round. It is sent in the data of
-/// [`RoundMessage::Commit`](super::exchange::RoundMessage::Commit).
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// What the source reports about itself when it commits a round.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// The counters of the tree's roots, including this round.
     pub(crate) counts: Counts,

@@ -11,7 +11,8 @@
 //! copy. If the leader runs [slices](super::comparison), the target only lists the files of the roots
 //! that it has from this source. The source then skips each file that has the listed size and
 //! metadata and is older than the last round, and sends a [`Query`] for the hashes of the others.
-//! Otherwise both nodes read all their files. Either way, only the differences are sent.
+//! In a move and before a switchover, both nodes read all their files instead. Either way, only the
+//! differences are sent.
 
 use std::cell::RefCell;
 
@@ -30,11 +31,15 @@ use crate::{Channel, Message, PassError};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RoundMessage {
-    /// The source's [`Counts`] follow the message. An older release ignores them.
     Begin(Begin),
-    /// With [`Summary::source_clock`] of the copy's last round from this source, or 0. If some
-    /// files are only listed, this is 0 and the clock for those follows the message.
-    Describe(u64),
+    /// Precedes the target's index.
+    Describe {
+        /// [`Summary::source_clock`] of the copy's last round from this source, or 0. It is also 0
+        /// if some files are only listed.
+        source_clock: u64,
+        /// The same clock for the files that are only listed, or 0 if the index has none.
+        listed_clock: u64,
+    },
     /// Hashes of the next entry.
     Blocks(Vec<Block>),
     /// Its children follow, up to `Leave`.
@@ -42,28 +47,42 @@ pub enum RoundMessage {
         name: Vec<u8>,
         header: u64,
     },
-    /// [`Summary::method`] and an [`Origin`] follow the message. An older release ignores them.
-    Commit(Summary),
+    Commit(Commit),
     Suspend,
-    /// From a standby to the leader, after a round: the [`Summary::source_clock`] on its disk.
-    /// [`Summary::daily_bytes`] follows the message.
-    Stored(u64),
-    /// A [`Change::Block`] whose bytes follow as one deflate stream. It needs feature level 11.
+    /// From a standby to the leader, after a round.
+    Stored {
+        /// The [`Summary::source_clock`] on the standby's disk.
+        source_clock: u64,
+        /// What the standby writes in a day, on average.
+        daily_bytes: Option<u64>,
+    },
+    /// A [`Change::Block`] whose bytes follow as one deflate stream.
     CompressedBlock(u32),
-    /// This message and the later ones need feature level 13.
     Query(Query),
     Response(Response),
     /// From a holder to the leader, after a round or a slice: the comparison needs more slices.
     Comparing,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Begin {
     /// The state that the source's index describes, or 0.
     pub(crate) token: u64,
     /// Names the state after this round.
     pub next_token: u64,
     pub(crate) seed: u64,
+    /// The source's counters. A move, a slice and a source that cannot read them have none.
+    pub(crate) counts: Option<Counts>,
+}
+
+/// Ends a round whose changes are complete.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commit {
+    pub summary: Summary,
+    /// How the round has found the changes within files.
+    pub method: Method,
+    /// A move and a source that cannot store its counters have none.
+    pub(crate) origin: Option<Origin>,
 }
 
 /// Runs a round. `check` can still refuse its commit.
@@ -73,19 +92,17 @@ pub fn send(
     channel: &mut Channel<'_>,
     check: &dyn Fn() -> Result<(), PassError>,
 ) -> Result<Summary, PassError> {
-    let begin = Begin {
-        token: std::mem::take(&mut index.token),
-        next_token: index::random()?,
-        seed: index.seed,
-    };
-    let counts = postcard::to_vec(&index.counters.read(source.tree)).unwrap_or_default();
-    channel.send_data(&Message::Round(RoundMessage::Begin(begin)), &counts)?;
+    let token = std::mem::take(&mut index.token);
+    let next_token = index::random()?;
+    let counts = index.counters.read(source.tree);
+    let begin = Begin { token, next_token, seed: index.seed, counts };
+    channel.send(&Message::Round(RoundMessage::Begin(begin)))?;
     match channel.receive()? {
         Message::Accept => {}
-        Message::Round(RoundMessage::Describe(source_clock)) => {
+        Message::Round(RoundMessage::Describe { source_clock, listed_clock }) => {
             index.source_clock = source_clock;
-            index.listed_clock = postcard::from_bytes(channel.data()).unwrap_or(0);
-            if index.listed_clock > 0 {
+            index.listed_clock = listed_clock;
+            if listed_clock > 0 {
                 index.start_comparison();
             }
             let bytes = index.receive(channel)?;
@@ -104,26 +121,21 @@ pub fn send(
         Err(RoundError::Broken(error)) => return Err(error),
         result => check().and(result.map_err(PassError::from)),
     };
-    let end = result.as_ref().map_or(RoundMessage::Suspend, |it| RoundMessage::Commit(*it));
-    let origin = result.is_ok().then(|| index.counters.commit(source.tree)).flatten();
-    let trailer = postcard::to_vec(&(index.hints.method(), origin)).unwrap_or_default();
-    channel.send_data(&Message::Round(end), &trailer)?;
+    let end = match &result {
+        Ok(summary) => RoundMessage::Commit(Commit {
+            summary: *summary,
+            method: index.hints.method(),
+            origin: index.counters.commit(source.tree),
+        }),
+        Err(_) => RoundMessage::Suspend,
+    };
+    channel.send(&Message::Round(end))?;
     channel.expect(&Message::Accept)?;
-    index.token = begin.next_token;
+    index.token = next_token;
     if let Ok(summary) = &result {
         index.source_clock = summary.source_clock;
     }
     result
-}
-
-/// The counters that have followed `Begin`, which must be the channel's last message.
-pub(crate) fn announced_counts(channel: &Channel<'_>) -> Option<Counts> {
-    postcard::from_bytes(channel.data()).ok().flatten()
-}
-
-/// The origin that has followed `Commit`, which must be the channel's last message.
-pub(crate) fn committed_origin(channel: &Channel<'_>) -> Option<Origin> {
-    postcard::from_bytes::<(Method, _)>(channel.data()).ok()?.1
 }
 
 impl Begin {
@@ -147,7 +159,7 @@ impl Begin {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let index = self.read_index(tree, &[])?;
-        channel.send(&Message::Round(RoundMessage::Describe(source_clock)))?;
+        channel.send(&Message::Round(RoundMessage::Describe { source_clock, listed_clock: 0 }))?;
         index.send(channel)
     }
 
@@ -161,8 +173,8 @@ impl Begin {
         channel: &mut Channel<'_>,
     ) -> Result<(), PassError> {
         let index = self.read_index(tree, listed)?;
-        let clock = postcard::to_vec(&source_clock).unwrap_or_default();
-        channel.send_data(&Message::Round(RoundMessage::Describe(0)), &clock)?;
+        let describe = RoundMessage::Describe { source_clock: 0, listed_clock: source_clock };
+        channel.send(&Message::Round(describe))?;
         index.send(channel)
     }
 
@@ -186,8 +198,8 @@ pub fn receive(
     tree: &Tree,
     sink: &mut dyn Sink,
     channel: &mut Channel<'_>,
-) -> Result<Option<Summary>, PassError> {
-    let summary = loop {
+) -> Result<Option<Commit>, PassError> {
+    let commit = loop {
         match channel.receive()? {
             Message::Progress(_) => {}
             Message::Change(change) => sink.write(change, channel.data())?,
@@ -199,10 +211,10 @@ pub fn receive(
             Message::Round(RoundMessage::Query(query)) => {
                 query.respond(tree, begin.seed, channel)?
             }
-            Message::Round(RoundMessage::Commit(summary)) => break Some(summary),
+            Message::Round(RoundMessage::Commit(commit)) => break Some(commit),
             Message::Round(RoundMessage::Suspend) => break None,
             _ => return Err(PassError::protocol("an unexpected message")),
         }
     };
-    sink.write(Change::EndOfPass, &[]).map(|()| summary)
+    sink.write(Change::EndOfPass, &[]).map(|()| commit)
 }

@@ -2,6 +2,7 @@
 
 mod checksums;
 mod comparison;
+mod level_13;
 mod mutate;
 mod protocol;
 mod round_costs;

@@ -89,8 +89,6 @@ impl Pair {
             reason: Reason::Interval,
             max_pause: Span::ZERO,
             history_bytes: self.history_bytes,
-            // A history has both kinds of log after an upgrade.
-            is_compact: !self.seconds.is_multiple_of(100),
             has_slices: self.has_slices,
         };
         let reception = Reception { id: 1, round, expects_copy: self.expects_copy };
@@ -123,7 +121,7 @@ impl Pair {
             };
             let mut input = &sending;
             let mut channel = Channel::new(&mut input, &mut wire);
-            channel.compressor = round.is_compact.then(|| Compressor::new(1));
+            channel.compressor = Some(Compressor::new(1));
             let sent = exchange::send(source, &mut self.index, &mut channel, &|| {
                 if self.may_commit { Ok(()) } else { Err(PassError::Busy("".into())) }
             });

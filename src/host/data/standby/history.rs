@@ -2,7 +2,7 @@
 //! describes its life.
 
 use skep_base::time::Span;
-use skep_model::standby::{FailureKind, NodeRequest, Round};
+use skep_model::standby::{FailureKind, NodeRequest};
 use skep_model::standby_history::HistoryAction;
 use skep_transfer::replica::{Memory, Reception, Replica};
 use skep_transfer::{Channel, PassError};
@@ -26,13 +26,12 @@ impl Standbys {
             HistoryAction::ReceiveRound(round) => {
                 let (members, _) = receive_members(request, channel)?;
                 let mut kept = kept.ok_or_else(missing_history)?;
-                let round = with_all_features(round);
                 let reception = Reception { id: kept.state.id, round, expects_copy: false };
                 kept.receive(reception, members, &mut Memory::default(), reserve(), channel)
             }
             HistoryAction::Thin(round) => {
                 let mut kept = kept.ok_or_else(missing_history)?;
-                kept.thin_history(&with_all_features(round), reserve());
+                kept.thin_history(&round, reserve());
                 Ok(())
             }
             HistoryAction::Send => {
@@ -68,11 +67,6 @@ impl Standbys {
         let reserve = reserve().saturating_add(Self::staging_bytes(request, &replica)?);
         replica.copy_history(reserve, delay_max)
     }
-}
-
-/// The flags do not travel with these requests, whose feature level implies both.
-const fn with_all_features(round: Round) -> Round {
-    Round { is_compact: true, has_slices: true, ..round }
 }
 
 fn missing_history() -> PassError {

@@ -43,7 +43,7 @@ use skep_transfer::rounds::counters::Counters;
 use skep_transfer::rounds::exchange::{self, RoundMessage};
 use skep_transfer::rounds::hint::Hints;
 use skep_transfer::rounds::{Index, Source, Tree, Wear, comparison};
-use skep_transfer::{Channel, Compressor, Message, PassError, Usage, with_features};
+use skep_transfer::{Channel, Compressor, Message, PassError, Usage};
 
 use self::indexes::Sent;
 use self::verification::Verifications;
@@ -108,13 +108,11 @@ impl Standbys {
         let _turn = self.volumes.transfers.take_over(&subject, socket)?;
         match request.action {
             CheckDisk => Ok(()),
-            SendRound(round) => {
-                self.send_round(request, &with_features(round, channel.data()), channel, tasks)
-            }
+            SendRound(round) => self.send_round(request, &round, channel, tasks),
             ReceiveRound(round) => {
                 // The disk with a former holder's files may have been mounted after the claims came.
                 self.volumes.set_superseded_aside(tasks);
-                self.receive_round(request, &with_features(round, channel.data()), channel)
+                self.receive_round(request, &round, channel)
             }
             SendSlice(length) => self.send_slice(request, length, channel),
             ReceiveSlice => {
@@ -154,7 +152,7 @@ impl Standbys {
         tasks: &dyn Tasks,
     ) -> Result<(), PassError> {
         let (volumes, data) = (&self.volumes, &request.data);
-        channel.compressor = round.is_compact.then(|| Compressor::new(1));
+        channel.compressor = Some(Compressor::new(1));
         let identify = || -> Result<_, PassError> {
             self.check_sources(data, round.reason)?;
             self.check_not_restoring(request)?;
@@ -166,8 +164,8 @@ impl Standbys {
         let empty = (round.reason == Reason::Restore).then(|| self.empty_dir()).transpose()?;
         let tree = self.live_tree(data, empty.as_deref())?;
         for (name, member) in data.iter().zip(&identity.0) {
-            let size = self.size_if_new(name).map(u64::to_le_bytes);
-            channel.send_data(&Message::Member(member.clone()), size.as_slice().as_flattened())?;
+            let new_disk_bytes = self.size_if_new(name).unwrap_or(0);
+            channel.send(&Message::Member { member: member.clone(), new_disk_bytes })?;
         }
         let known = self.volumes.sent_indexes.take(request.id);
         let mut sent = known.map_or_else(|| self.new_index(), Ok)?;
@@ -363,9 +361,8 @@ impl Standbys {
         let daily_bytes = written.and_then(|it| self.add_wear(request, it, result.is_ok()));
         result?;
         self.verifications.end_round(&request.name, round.reason);
-        let stored = RoundMessage::Stored(replica.state.summary.source_clock);
-        channel
-            .send_data(&Message::Round(stored), &postcard::to_vec(&daily_bytes).unwrap_or_default())
+        let source_clock = replica.state.summary.source_clock;
+        channel.send(&Message::Round(RoundMessage::Stored { source_clock, daily_bytes }))
     }
 
     /// Counts what this thread has written since it had written `before`. Returns the daily amount.
@@ -441,11 +438,13 @@ fn receive_members<'a>(
 ) -> Result<(Members, NewSizes<'a>), PassError> {
     let (mut members, mut sizes) = (Members::new(), Vec::new());
     for name in &request.data {
-        let Message::Member(member) = channel.receive()? else {
+        let Message::Member { member, new_disk_bytes } = channel.receive()? else {
             return Err(PassError::protocol("no description of a volume"));
         };
         members.insert(name.clone(), member);
-        sizes.extend(channel.data().first_chunk().map(|it| (name, u64::from_le_bytes(*it))));
+        if new_disk_bytes > 0 {
+            sizes.push((name, new_disk_bytes));
+        }
     }
     Ok((members, sizes))
 }

@@ -1,8 +1,7 @@
 //! Copies a moving volume in rounds, so that its final copy reads only the files that have changed.
 //!
-//! A move uses the stateless passes of `skep_transfer` instead if one of its three nodes runs a
-//! release without rounds, if the volume does not suit them, or if the source has lost its index.
-//! A single file always moves in rounds.
+//! A move uses the stateless passes of `skep_transfer` instead if the volume does not suit rounds,
+//! or if the source has lost its index. A single file always moves in rounds.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -93,7 +92,7 @@ impl Session<'_> {
                 tree.sync()?;
                 begin.describe(tree.clone(), 0, channel)?;
             }
-            last = exchange::receive(&begin, tree, &mut applier, channel)?;
+            last = exchange::receive(&begin, tree, &mut applier, channel)?.map(|it| it.summary);
             token = begin.next_token;
             channel.send(&Message::Accept)?;
         };

@@ -4,7 +4,7 @@
 
 use skep_model::problem::Problem;
 use skep_transfer::rounds::Index;
-use skep_transfer::{Channel, Message, Offer, PassError, Usage, WITH_ROUNDS};
+use skep_transfer::{Channel, Message, Offer, PassError, Usage};
 
 use super::rounds::Memory;
 use super::session::{Session, refusal};
@@ -48,15 +48,14 @@ impl Session<'_> {
             Some(Memory::Source(index, usage)) if is_final => (Some(*index), usage),
             _ => ((is_file && is_final).then(Index::new).transpose()?, Usage::measure(&root)?),
         };
-        let is_suitable = || is_file || tree.check_suitable().is_ok();
         let has_rounds =
-            channel.data() == WITH_ROUNDS && if is_final { index.is_some() } else { is_suitable() };
-        let offer =
-            Offer { labels: metadata.labels, created_us: metadata.created_us, usage, freeze_token };
-        channel.send_data(&Message::Offer(offer), if has_rounds { WITH_ROUNDS } else { &[] })?;
+            if is_final { index.is_some() } else { is_file || tree.check_suitable().is_ok() };
+        let VolumeMetadata { labels, created_us } = metadata;
+        let offer = Offer { labels, created_us, usage, freeze_token, has_rounds };
+        channel.send(&Message::Offer(offer))?;
         let mut response = channel.receive()?;
         if response == Message::Accept {
-            if has_rounds && channel.data() == WITH_ROUNDS {
+            if has_rounds {
                 self.send_rounds(&tree, index, usage, channel)?;
             } else {
                 skep_transfer::send(&root, channel)?;

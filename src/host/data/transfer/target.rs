@@ -14,7 +14,7 @@ use std::time::Duration;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
-use skep_transfer::{Channel, Message, PassError, Space, WITH_ROUNDS};
+use skep_transfer::{Channel, Message, PassError, Space};
 
 use super::bind;
 use super::rounds::Memory;
@@ -75,9 +75,9 @@ impl Session<'_> {
             Some(Memory::Target(token)) if staged.is_some() => token,
             _ => 0,
         };
-        if channel.data() == WITH_ROUNDS {
+        if offer.has_rounds {
             remove_tree(&scratch)?;
-            channel.send_data(&Message::Accept, WITH_ROUNDS)?;
+            channel.send(&Message::Accept)?;
             self.receive_rounds(&self.tree(data), token, space, is_final, channel)?;
         } else {
             channel.send(&Message::Accept)?;

@@ -97,7 +97,6 @@ impl Tracker {
             reason,
             max_pause: Round::UNLIMITED_PAUSE,
             history_bytes: self.record.settings.history_bytes,
-            is_compact: true,
             has_slices: true,
         }
     }

@@ -94,9 +94,11 @@ impl Scanner<'_> {
     ) -> Result<Vec<u64>, Stop> {
         let window = positions(known, &range);
         let has_unknown = known[window.clone()].iter().any(|(_, hash)| *hash == UNKNOWN);
-        // An older release lists no files, and cannot respond.
-        let can_ask = has_unknown && self.index.listed_clock > 0;
-        let Some(peer) = self.sink.peer().filter(|_| can_ask) else {
+        // Without listed files, only the last block of an interrupted file is unknown. Sending
+        // that block costs less than a round trip.
+        let should_ask = has_unknown && self.index.listed_clock > 0;
+        let peer = if should_ask { self.sink.peer() } else { None };
+        let Some(peer) = peer else {
             return Ok(content.hashes(range, self.index.seed, self.threads, self.deadline)?);
         };
         let query = Query { path: self.path.clone(), blocks: range.clone() };

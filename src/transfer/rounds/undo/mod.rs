@@ -5,8 +5,8 @@
 //! the earlier state. A log keeps only the oldest content of each block, so it never gets much
 //! larger than that state.
 //!
-//! A *compact* log stores only the sectors that differ, and compresses them. Releases before
-//! feature level 11 cannot read it. One log may have segments of both kinds.
+//! A log stores only the sectors that differ, and compresses them. A segment that was written before
+//! feature level 11 has whole, uncompressed blocks. One log may have segments of both kinds.
 
 mod recorder;
 mod segment;
@@ -105,7 +105,6 @@ pub(crate) struct LogWriter<'a> {
     /// `None` while the existing segments are read.
     space: Option<Space<'a>>,
     segment: Option<SegmentWriter>,
-    is_compact: bool,
     seed: u64,
     /// By the hash of the path. `None` if the earlier state has no such file.
     files: BTreeMap<u64, Option<Saved>>,
@@ -122,13 +121,12 @@ struct Saved {
 }
 
 impl<'a> LogWriter<'a> {
-    pub(crate) fn open(log: Log, space: Space<'a>, is_compact: bool) -> Result<Self, PassError> {
+    pub(crate) fn open(log: Log, space: Space<'a>) -> Result<Self, PassError> {
         let (seed, files) = (index::random()?, BTreeMap::new());
         let mut writer = Self {
             log: log.clone(),
             space: None,
             segment: None,
-            is_compact,
             seed,
             files,
             current: 0,
@@ -188,9 +186,7 @@ impl<'a> LogWriter<'a> {
             || SegmentWriter::create(self.log.directory.join(self.log.segments.to_string()));
         let segment = self.segment.take().map_or_else(create, Ok)?;
         let segment = self.segment.insert(segment);
-        if self.is_compact {
-            segment.enable_compression();
-        }
+        segment.enable_compression();
         self.header.take().map_or(Ok(()), |header| segment.write(header, &[]))?;
         segment.write(change, data)
     }

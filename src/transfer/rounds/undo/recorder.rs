@@ -116,16 +116,11 @@ impl<'a> Recorder<'a> {
 
     /// Saves what a block overwrites, and adds only its differing pages to the batch.
     fn overwrite(&mut self, block: u32, new: &[u8]) -> Result<(), PassError> {
-        if !self.log.is_compact {
-            self.save_blocks(block..block.saturating_add(1))?;
-        }
         let old =
             self.content.as_ref().map_or(Ok(&[][..]), |it| it.read(&mut self.buffer, block, 1));
         let old = old.map_err(|error| self.applier.tree.error("read", &self.path, &error))?;
-        if self.log.is_compact {
-            for (sector, bytes) in differing_runs(old, new, SECTOR_BYTES) {
-                self.log.write(Change::Part { block, sector }, bytes)?;
-            }
+        for (sector, bytes) in differing_runs(old, new, SECTOR_BYTES) {
+            self.log.write(Change::Part { block, sector }, bytes)?;
         }
         for (sector, bytes) in differing_runs(new, old, PAGE_BYTES) {
             write_frame(&mut self.batch, &Message::Change(Change::Part { block, sector }), bytes)

@@ -1,5 +1,5 @@
 //! A file of changes: their frames, the frame of `End`, and a little-endian CRC-32 of all that.
-//! In a compact log, runs of frames are compressed.
+//! In an undo log, runs of frames are compressed.
 //!
 //! The file gets its name only once it is durable, so a wrong checksum is always damage.
 
@@ -37,7 +37,7 @@ impl SegmentWriter {
         Ok(Self { path, file, checksum: <_>::default(), frames: Vec::new(), compressor: None })
     }
 
-    /// Compresses the frames from now on, which needs feature level 11.
+    /// Compresses the frames from now on.
     pub(crate) fn enable_compression(&mut self) {
         self.compressor.get_or_insert_with(|| Compressor::new(2));
     }

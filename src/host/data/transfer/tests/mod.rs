@@ -12,7 +12,7 @@ use skep_base::id::{ClusterId, TaskId};
 use skep_model::data_name::DataName;
 use skep_model::service::Labels;
 use skep_os::tree::remove_tree;
-use skep_transfer::{FrameReader, Message, Operation, Request, WITH_ROUNDS, write_frame};
+use skep_transfer::{FrameReader, Message, Operation, Request, write_frame};
 
 use super::state::{Phase, State};
 use crate::data::DataStore;
@@ -117,8 +117,7 @@ impl Node {
     fn open<T>(&self, id: u64, operation: Operation, work: impl FnOnce(&UnixStream) -> T) -> T {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let request = Message::Request(Request { id, volume: self.name.clone(), operation });
-        write_frame(&mut &ours, &request, if self.name.is_bind() { WITH_ROUNDS } else { &[] })
-            .unwrap();
+        write_frame(&mut &ours, &request, &[]).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(move || self.store.serve_transfer(&theirs, CLUSTER, self));
             let result = work(&ours);
@@ -141,7 +140,7 @@ fn forward(mut from: &UnixStream, mut to: &UnixStream) -> Result<(), String> {
         log_err!(trace, result, "the other node has already responded");
         match message {
             Message::Done => return Ok(()),
-            Message::Failed(reason) | Message::Busy(reason) => return Err(reason),
+            Message::Failed { text, .. } | Message::Busy(text) => return Err(text),
             _ => {}
         }
     }
