@@ -9,6 +9,14 @@ use skep_model::error_code::ErrorCode;
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::problem::Problem;
 
+/// Docker's advice for a swarm without a leader. skep names the missing managers instead.
+const NO_LEADER_ADVICE: &str = " It's possible that too few managers are online. Make sure more than \
+    half of the managers are online.";
+
+/// Docker's advice to a manager that leaves. It overlooks `skep takeover`.
+const LOST_QUORUM_ADVICE: &str = "The only way to restore a swarm that has lost consensus is to \
+    reinitialize it with `--force-new-cluster`. ";
+
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}")]
@@ -18,12 +26,28 @@ pub struct ApiError {
     pub code: ErrorCode,
     /// Its text matches Docker's where Docker has one.
     pub problem: Problem,
+    /// What Docker's clients get instead, if Docker's text has parts that do not help the user.
+    docker_wording: Option<Problem>,
 }
 
 impl ApiError {
     #[must_use]
     pub(crate) fn new(status: u16, problem: impl Into<Problem>) -> Self {
-        Self { status, code: ErrorCode::Other, problem: problem.into() }
+        Self { status, code: ErrorCode::Other, problem: problem.into(), docker_wording: None }
+    }
+
+    /// Gives Docker's clients the gRPC status that Docker puts before an error of a manager.
+    #[must_use]
+    pub(crate) fn with_rpc_status(self, status: &str) -> Self {
+        let wording = self.docker_wording.unwrap_or_else(|| self.problem.clone());
+        let docker_wording = Some(wording.prefixed(format!("rpc error: code = {status} desc = ")));
+        Self { docker_wording, ..self }
+    }
+
+    /// The error for any client but skep's own CLI.
+    #[must_use]
+    pub(crate) fn for_docker(self) -> Self {
+        Self { problem: self.docker_wording.unwrap_or(self.problem), docker_wording: None, ..self }
     }
 
     #[must_use]
@@ -66,7 +90,13 @@ impl From<RequestError> for ApiError {
     fn from(failure: RequestError) -> Self {
         let (status, code) = match &failure {
             RequestError::Refused(error) => return from_command_error(error),
-            RequestError::NoQuorum(error, _) => (503, from_command_error(error).code),
+            RequestError::NoQuorum(error, advice) => {
+                let ApiError { code, problem, docker_wording, .. } = from_command_error(error);
+                let with_advice = |problem: Problem| problem.followed_by("", advice.clone());
+                let (problem, docker_wording) =
+                    (with_advice(problem), docker_wording.map(with_advice));
+                return Self { status: 503, code, problem, docker_wording };
+            }
             RequestError::NoSwarm | RequestError::NotInSwarm => (503, ErrorCode::NotInSwarm),
             RequestError::AlreadySwarm => (503, ErrorCode::AlreadyInSwarm),
             RequestError::NotManager => (503, ErrorCode::NotManager),
@@ -86,7 +116,13 @@ impl From<RequestError> for ApiError {
             RequestError::Host(_) => (500, ErrorCode::Other),
             RequestError::Timeout => (504, ErrorCode::Other),
         };
-        Self { status, code, problem: failure.problem() }
+        let docker_wording = match &failure {
+            RequestError::Manager(effect) => Some(Problem::new(
+                RequestError::Manager(format!("{effect}{LOST_QUORUM_ADVICE}")).to_string(),
+            )),
+            _ => None,
+        };
+        Self { status, code, problem: failure.problem(), docker_wording }
     }
 }
 
@@ -127,18 +163,20 @@ fn from_command_error(error: &CommandError) -> ApiError {
         CommandError::Conflict(_) => (409, Some("AlreadyExists")),
         CommandError::Invalid(_) => (400, Some("InvalidArgument")),
         CommandError::Unimplemented(_) => (501, Some("Unimplemented")),
-        CommandError::OutOfSequence => (500, None),
+        CommandError::OutOfSequence => (500, Some("Unknown")),
         CommandError::Storage(_) => (507, None),
-        CommandError::Busy(_) | CommandError::NotLeader { .. } | CommandError::Unavailable => {
-            (503, None)
-        }
+        CommandError::NotLeader { .. } => (503, Some("Unknown")),
+        CommandError::Busy(_) | CommandError::Unavailable => (503, None),
         CommandError::Precondition(_) => (400, Some("FailedPrecondition")),
     };
-    let mut problem = error.problem();
-    if let Some(code) = code.filter(|_| !problem.cause.starts_with("rpc error:")) {
-        problem = problem.prefixed(format!("rpc error: code = {code} desc = "));
+    let mut converted = ApiError::new(status, error.problem());
+    if matches!(error, CommandError::NotLeader { .. }) {
+        converted.docker_wording = Some(error.problem().suffixed(NO_LEADER_ADVICE));
     }
-    ApiError::new(status, problem).with_code(match error {
+    if let Some(code) = code {
+        converted = converted.with_rpc_status(code);
+    }
+    converted.with_code(match error {
         CommandError::Conflict(_) => ErrorCode::AlreadyExists,
         CommandError::OutOfSequence => ErrorCode::OutOfSequence,
         CommandError::NotLeader { .. } => ErrorCode::NoLeader,

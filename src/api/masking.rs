@@ -8,7 +8,7 @@
 
 use serde_json::{Map, Value};
 use skep_model::engine::Labels;
-use skep_model::{label, status};
+use skep_model::{label, redaction};
 
 /// Replaces each hidden value.
 const MASK: &str = "***";
@@ -56,7 +56,7 @@ fn mask_object(fields: &mut Map<String, Value>) {
                 }
             }
             ("Err" | "Error" | "Message" | "Cause", Value::String(message))
-                if status::is_template_error(message) =>
+                if redaction::may_quote_template(message) =>
             {
                 TEMPLATE_ERROR.clone_into(message);
             }

@@ -1,6 +1,6 @@
 //! Adds the progress of image pulls to the tasks in a response.
 //!
-//! Progress is never in the Raft log. A worker reports a task's [`Wait::Image`] once,
+//! Progress is never in the Raft log. A worker reports a task's [`Condition::AwaitsImage`] once,
 //! and a manager asks only the nodes of such tasks. A node that does not
 //! respond delays a response by at most [`TIMEOUT`], and its tasks show no progress.
 
@@ -14,7 +14,7 @@ use skep_daemon::rpc::RpcClient;
 use skep_logic::view::View;
 use skep_model::engine::task::{PullStatus, Task};
 use skep_model::node::NodeState;
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use smol::LocalExecutor;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +53,7 @@ impl PullProgress {
             if let Some(pull) = pulling_node(task).and_then(|node| pulls.get(&node)?.get(image)) {
                 let mut pull = pull.clone();
                 pull.phase.truncate(pull.phase.floor_char_boundary(PHASE_BYTES_MAX));
-                task.status.message = format!("{}: {pull}", Wait::Image.message());
+                task.status.message = format!("{}: {pull}", Condition::AwaitsImage.message());
                 task.status.pull = Some(pull);
             }
         }

@@ -5,7 +5,6 @@ use std::io::{self, Write};
 use serde::Serialize;
 use skep_model::engine::{ErrorBody, Warnings};
 use skep_model::error_code;
-use skep_model::problem::Details;
 use skep_model::problem::Problem;
 
 use super::errors::ApiError;
@@ -77,9 +76,7 @@ impl Reply {
         if warnings.is_empty() {
             return Self::empty(200);
         }
-        let mut details = Details::default();
-        let warnings = details.record_all(warnings);
-        Self::json(&Warnings { warnings, details })
+        Self::json(&Warnings::new(warnings))
     }
 
     /// A stream of JSON values, one per line.
@@ -105,8 +102,7 @@ pub(crate) fn common_headers() -> [(&'static str, String); 4] {
 }
 
 fn error_body(error: &ApiError) -> String {
-    let mut body = ErrorBody::default();
-    body.message = body.details.record(error.problem.clone());
+    let body = ErrorBody { message: error.problem.clone(), ..ErrorBody::default() };
     // Serializing strings cannot fail.
     let mut text = serde_json::to_string(&body).unwrap_or_default();
     text.push('\n');

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tiny_http::{Header, Request, Response, StatusCode};
 
+use super::errors::ApiError;
 use super::front::CONNECTION_HEADER;
 use super::request::ApiRequest;
 use super::respond::{Reply, StreamWriter, common_headers};
@@ -149,7 +150,9 @@ fn serve(api: &Arc<Api>, mut request: Request) {
         let mut body = LazyBody { request: &mut request };
         let mut api_request = ApiRequest::new(method.clone(), headers, &mut body);
         api_request.connection = api_request.header(CONNECTION_HEADER).parse().unwrap_or(0);
-        api_request.set_target(&url).and_then(|()| handlers::handle(api, &mut api_request))
+        let result =
+            api_request.set_target(&url).and_then(|()| handlers::handle(api, &mut api_request));
+        if api_request.is_from_skep() { result } else { result.map_err(ApiError::for_docker) }
     };
     let reply = reply.unwrap_or_else(|error| {
         log::debug!("API: {method} {url}: {} {error}", error.status);

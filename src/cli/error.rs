@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use skep_base::escape;
-use skep_model::error_code::{CodedError, ErrorCode, LOST_QUORUM_ADVICE, NO_LEADER_ADVICE};
+use skep_model::error_code::{CodedError, ErrorCode};
 use skep_model::problem::Problem;
 
 use super::defaults::{DATA_ROOT_DEFAULT, DEFAULT_HOST};
@@ -19,7 +19,7 @@ const DAEMON_PREFIX: &str = "Error response from daemon: ";
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// An error response from the daemon.
-    #[error("{DAEMON_PREFIX}{}", without_wrapping(.problem))]
+    #[error("{DAEMON_PREFIX}{problem}")]
     Daemon { status: u16, code: ErrorCode, problem: Problem },
     /// No daemon is listening on the socket.
     #[error(
@@ -108,7 +108,7 @@ impl CliError {
     #[must_use]
     pub(crate) fn problem(&self) -> Problem {
         match self {
-            Self::Daemon { problem, .. } => without_wrapping(problem).prefixed(DAEMON_PREFIX),
+            Self::Daemon { problem, .. } => problem.clone().prefixed(DAEMON_PREFIX),
             Self::Plain(problem)
             | Self::Coded(CodedError { problem, .. })
             | Self::NoComposeFile(problem) => problem.clone(),
@@ -137,16 +137,6 @@ impl CliError {
     pub(crate) fn with_suffix(self, text: &str) -> Self {
         self.map_problem(|problem| problem.suffixed(text))
     }
-}
-
-/// A daemon's problem without the parts that only Docker's clients expect.
-pub(crate) fn without_wrapping(problem: &Problem) -> Problem {
-    let wrapped =
-        problem.cause.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
-    let cause = wrapped.map_or(problem.cause.as_str(), |(_, cause)| cause);
-    let mut unwrapped = problem.clone();
-    unwrapped.cause = cause.replacen(NO_LEADER_ADVICE, "", 1).replacen(LOST_QUORUM_ADVICE, "", 1);
-    unwrapped
 }
 
 fn permission_denied(host: &str) -> Problem {
@@ -258,10 +248,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_daemon_error_loses_its_wrapping_and_keeps_its_fields() {
-        let sent = Problem::new("rpc error: code = Unknown desc = shop_db is held")
-            .about("shop_db")
-            .run("run", "skep compose up -d");
+    fn a_daemon_error_keeps_its_fields() {
+        let sent =
+            Problem::new(" shop_db is held").about("shop_db").run("run", "skep compose up -d");
         let error = CliError::Daemon { status: 409, code: ErrorCode::Other, problem: sent };
         let problem = error.problem();
         assert_eq!(problem.cause, "Error response from daemon: shop_db is held");

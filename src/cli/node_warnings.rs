@@ -76,7 +76,7 @@ pub(super) fn labels(nodes: &[(&str, &str)]) -> Vec<String> {
 pub(super) fn fetch(client: &Client, timeout_secs: u64) -> Result<NodeWarnings, CliError> {
     let mut response: NodeWarnings = client.get_within("/skep/warnings", timeout_secs)?;
     response.warnings.truncate(WARNINGS_MAX);
-    response.warnings.iter_mut().for_each(|it| it.text = sanitize(&it.text));
+    response.warnings.iter_mut().for_each(|it| it.text = sanitize_problem(it.text.clone()));
     Ok(response)
 }
 
@@ -94,7 +94,7 @@ pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(
     let responses = request_all(&nodes, |client| fetch(client, TIMEOUT_SECS));
     for (json, response) in asked.into_iter().zip(responses) {
         let texts: Vec<String> = match response {
-            Ok(response) => response.warnings.into_iter().map(|it| it.text).collect(),
+            Ok(response) => response.warnings.into_iter().map(|it| it.text.to_string()).collect(),
             Err(error) if error.is_not_found() => {
                 vec!["this node runs an older release: run 'skep info' on it".to_owned()]
             }
@@ -165,7 +165,7 @@ pub(super) fn check_can_restart<'a>(
         let mut problem = remedy.separated_by(": ");
         problem.cause = sanitize(&format!(
             "nothing was stopped, because on node {host}, {}",
-            warning.details.of(&warning.text).cause
+            warning.text.clone().cause
         ));
         return Err(plain(problem));
     }
@@ -178,7 +178,7 @@ pub(super) fn report_setup(ctx: &mut Context) -> Result<(), CliError> {
     let NodeWarnings { warnings, .. } = response.unwrap_or_default();
     // An older daemon ignores the parameter, and sends its other warnings.
     let mut advice = warnings.iter().filter(|warning| warning.kind == KIND_SETUP);
-    advice.try_for_each(|warning| ctx.warn(&sanitize_problem(warning.details.of(&warning.text))))
+    advice.try_for_each(|warning| ctx.warn(&sanitize_problem(warning.text.clone())))
 }
 
 /// A warning, and the nodes that have it, as in `node pi1`.
@@ -226,7 +226,7 @@ pub(super) fn report_shared_network(
     if container.network_mode.starts_with(SERVICE_PREFIX) {
         for text in &service.warnings {
             let name = &service.spec.name;
-            let problem = sanitize_problem(service.details.of(text));
+            let problem = sanitize_problem(text.clone());
             ctx.warn(&problem.prefixed(format!("{name}: ")).about(name))?;
         }
     }
@@ -235,7 +235,7 @@ pub(super) fn report_shared_network(
     }
     let response = fetch(&ctx.client.on_node(&task.node_id), TIMEOUT_SECS).unwrap_or_default();
     let mut own = response.warnings.iter().filter(|it| it.service == service.spec.name);
-    own.try_for_each(|warning| ctx.warn(&warning.details.of(&warning.text).about(&warning.service)))
+    own.try_for_each(|warning| ctx.warn(&warning.text.clone().about(&warning.service)))
 }
 
 fn try_collect(
@@ -294,8 +294,8 @@ fn try_collect(
     let finding = |(warning, nodes, closed_for): (Warning, Vec<&str>, _)| {
         let noun = if nodes.len() == 1 { "node" } else { "nodes" };
         Finding {
-            problem: warning.details.of(&warning.text),
-            reason: sanitize_problem(warning.details.of(&warning.reason)),
+            problem: warning.text.clone(),
+            reason: sanitize_problem(warning.reason.clone()),
             nodes: format!("{noun} {}", nodes.join(", ")),
             closed_for,
         }
@@ -348,8 +348,8 @@ fn relevant(
         kind => kinds.contains(&kind),
     });
     let unconfirmed =
-        (!is_confirmed).then(|| Warning { text: UNCONFIRMED.to_owned(), ..Warning::default() });
-    warnings.chain(unconfirmed).map(|warning| (warning.text.clone(), warning)).collect()
+        (!is_confirmed).then(|| Warning { text: UNCONFIRMED.into(), ..Warning::default() });
+    warnings.chain(unconfirmed).map(|warning| (warning.text.to_string(), warning)).collect()
 }
 
 /// The ports that a service publishes on every node. A refused host-mode port fails its task

@@ -45,7 +45,7 @@ impl ObservedTask {
     pub(crate) fn new(mut task: Task, down: Option<&Node>) -> Self {
         let verdict = task.verdict(down.is_some());
         if let Some(node) = down.filter(|_| verdict == Verdict::Lost) {
-            task.status.err = format!("node {} is down", node.description.hostname);
+            task.status.err = format!("node {} is down", node.description.hostname).into();
         }
         Self { task, verdict, is_node_down: down.is_some(), is_node_absent: down.is_some() }
     }
@@ -124,8 +124,7 @@ pub(crate) fn observe(mut tasks: Vec<Task>, nodes: &[Node]) -> Vec<ObservedTask>
                 format!("skep node update --availability drain {}", node.description.hostname);
             let status = &mut observed.task.status;
             let cause = format!("{}, and the manager still waits for it", status.err);
-            status.err =
-                status.details.record(Problem::new(cause).run("if it is dead, run", drain));
+            status.err = Problem::new(cause).run("if it is dead, run", drain);
         }
         observed
     };
@@ -176,7 +175,7 @@ pub(crate) fn explain(task: &Task) -> Problem {
 
 /// The task's error as its node or a manager has reported it. It is empty if there is none.
 pub(crate) fn error_of(task: &Task) -> Problem {
-    task.status.details.of(&task.status.err)
+    task.status.err.clone()
 }
 
 /// For example `task web.1 failed: exit status 1`.

@@ -4,7 +4,7 @@ use std::sync::mpsc::SyncSender;
 
 use skep_base::error_chain;
 use skep_logic::command::CommandError;
-use skep_model::error_code::{CodedError, LOST_QUORUM_ADVICE};
+use skep_model::error_code::CodedError;
 use skep_model::problem::Problem;
 
 /// The channel on which an API thread waits for its response.
@@ -34,9 +34,9 @@ pub enum RequestError {
         "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
     )]
     NotManager,
-    /// Docker's text for `leave` of one of several managers without force; 503.
+    /// `leave` of one of several managers without force; 503.
     #[error(
-        "You are attempting to leave the swarm on a node that is participating as a manager. {0}{LOST_QUORUM_ADVICE}Use `--force` to suppress this message."
+        "You are attempting to leave the swarm on a node that is participating as a manager. {0}Use `--force` to suppress this message."
     )]
     Manager(String),
     /// The join failed, but a retry may succeed; 503.

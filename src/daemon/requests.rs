@@ -181,10 +181,7 @@ pub(crate) fn check_certificate_lifetime(lifetime: Span) -> Result<(), RequestEr
     if lifetime >= CERTIFICATE_LIFETIME_MIN {
         return Ok(());
     }
-    Err(RequestError::Invalid(
-        "rpc error: code = InvalidArgument desc = minimum certificate expiry time must be 1h0m0s"
-            .into(),
-    ))
+    Err(RequestError::Invalid("minimum certificate expiry time must be 1h0m0s".into()))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use skep_model::as_written::AsWritten;
 use skep_model::cluster::ClusterSpec;
 use skep_model::container::ReplicaCommand;
 use skep_model::data_name::DataName;
-use skep_model::error_code::NO_LEADER_ADVICE;
+
 use skep_model::network::NetworkSpec;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
 use skep_model::payload::Annotations;
@@ -153,35 +153,32 @@ pub enum Reply {
     View(Arc<View>),
 }
 
-/// The start of Swarm's error text for a cluster without a leader.
-const NOT_LEADER: &str = "rpc error: code = Unknown desc = The swarm does not have a leader.";
-
-/// Why a command is refused. `Display` is swarm's text.
+/// Why a command is refused. `Display` is swarm's text, without its gRPC status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum CommandError {
     /// No such object; answered with 404.
     #[error("{0}")]
-    NotFound(#[serde(with = "problem::as_text")] Problem),
+    NotFound(Problem),
     /// The name or port is taken; 409.
     #[error("{0}")]
-    Conflict(#[serde(with = "problem::as_text")] Problem),
+    Conflict(Problem),
     /// The spec is invalid; 400.
     #[error("{0}")]
-    Invalid(#[serde(with = "problem::as_text")] Problem),
+    Invalid(Problem),
     /// Unsupported, as in swarm; 501.
     #[error("{0}")]
-    Unimplemented(#[serde(with = "problem::as_text")] Problem),
+    Unimplemented(Problem),
     /// The update is based on a stale version; 500 with swarm's text.
-    #[error("rpc error: code = Unknown desc = update out of sequence")]
+    #[error("update out of sequence")]
     OutOfSequence,
     /// The log cannot be written; nothing was changed; 507.
     #[error("{0}")]
-    Storage(#[serde(with = "problem::as_text")] Problem),
+    Storage(Problem),
     /// A limit of the manager is reached; nothing was changed; 503.
     #[error("{0}")]
-    Busy(#[serde(with = "problem::as_text")] Problem),
+    Busy(Problem),
     /// This manager does not lead; nothing was changed; ask the leader, if one is known; 503.
-    #[error("{NOT_LEADER}{NO_LEADER_ADVICE}")]
+    #[error("The swarm does not have a leader.")]
     NotLeader {
         /// The leader, if known.
         leader: Option<NodeId>,
@@ -192,7 +189,7 @@ pub enum CommandError {
     Unavailable,
     /// A node cannot be changed or removed in the state that it is in; 500 or 400 as in swarm.
     #[error("{0}")]
-    Precondition(#[serde(with = "problem::as_text")] Problem),
+    Precondition(Problem),
 }
 
 impl CommandError {

@@ -1,5 +1,4 @@
-//! Reads what the store records about a restore: its record, and the services that it holds.
-//! [`restore`](crate::restore) writes both.
+//! Reads what the store records about a restore. [`restore`](crate::restore) writes that record.
 
 use skep_model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
 use skep_model::service::{Service, UpdateState};
@@ -11,11 +10,4 @@ use crate::store::Store;
 #[must_use]
 pub(crate) fn latest_restore(store: &Store) -> Option<RestoreRecord> {
     RestoreRecord::decode(&store.resource_named(RESOURCE_KIND, RESOURCE_NAME)?.payload).ok()
-}
-
-/// Why a service is held, if it is.
-#[must_use]
-pub fn hold_reason(service: &Service) -> Option<Hold> {
-    let status = service.update_status.as_ref().filter(|it| it.state == UpdateState::Paused)?;
-    Hold::decode(&status.message)
 }

@@ -1,7 +1,9 @@
 //! Creates task statuses, and limits the size of those that workers report.
 
 use skep_base::time::Wall;
-use skep_model::problem::{self, Problem};
+use skep_model::data_name::DataName;
+use skep_model::problem::Problem;
+use skep_model::status::Condition;
 use skep_model::task::{TaskState, TaskStatus};
 
 /// Size limit in bytes for a status's message and for its error.
@@ -16,26 +18,24 @@ pub(crate) fn status(state: TaskState, timestamp: Wall, message: &str) -> TaskSt
         state,
         timestamp,
         message: message.to_owned(),
-        err: String::new(),
+        err: Problem::default(),
         pid: 0,
         exit_code: None,
         ports: Vec::new(),
-        problem: None,
+        condition: None,
         is_final_exit: false,
     }
 }
 
-/// The status as a store at feature level `level` keeps it. A worker may send any size, and may
-/// run a newer release than the store's level.
-pub(crate) fn truncate_status(mut status: TaskStatus, level: u32) -> TaskStatus {
+/// The status as the store keeps it. A worker may send any size.
+pub(crate) fn truncate_status(mut status: TaskStatus) -> TaskStatus {
     status.message.truncate(status.message.floor_char_boundary(STATUS_TEXT_MAX));
-    status.set_error(stored_problem(status.error(), STATUS_TEXT_MAX, level));
+    status.err = status.err.truncated(STATUS_TEXT_MAX);
     status.ports.truncate(STATUS_PORTS_MAX);
+    if let Some(Condition::AwaitsData { name, .. }) = &mut status.condition
+        && name.as_str().len() > STATUS_TEXT_MAX
+    {
+        *name = DataName::default();
+    }
     status
-}
-
-/// The problem as a store at feature level `level` keeps it, with a text of at most `bytes_max`.
-pub(crate) fn stored_problem(problem: Problem, bytes_max: usize, level: u32) -> Problem {
-    let problem = problem.truncated(bytes_max);
-    if level >= problem::LEVEL { problem } else { Problem::new(problem.to_string()) }
 }

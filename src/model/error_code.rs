@@ -9,14 +9,6 @@ use crate::problem::Problem;
 /// The response header with the name of the code.
 pub const HEADER: &str = "X-Skep-Error-Code";
 
-/// The part of Docker's text for [`ErrorCode::NoLeader`] that skep's own advice makes needless.
-pub const NO_LEADER_ADVICE: &str = " It's possible that too few managers are online. Make sure more \
-    than half of the managers are online.";
-
-/// The part of Docker's text for [`ErrorCode::NeedsForce`] that overlooks `skep takeover`.
-pub const LOST_QUORUM_ADVICE: &str = "The only way to restore a swarm that has lost consensus is to \
-    reinitialize it with `--force-new-cluster`. ";
-
 crate::named_enum! {
     /// The names are part of the API.
     ErrorCode {

@@ -274,6 +274,8 @@ pub fn service() -> Service {
         started: Some(Wall(5)),
         completed: Some(Wall(6)),
         message: "update paused".to_owned(),
+        hold: None,
+        failed_task: None,
     };
     Service {
         id: ServiceId::new(4),
@@ -306,11 +308,11 @@ pub fn task() -> Task {
             state: TaskState::Failed,
             timestamp: Wall(8),
             message: "started".to_owned(),
-            err: "task: non-zero exit (1)".to_owned(),
+            err: "task: non-zero exit (1)".into(),
             pid: 77,
             exit_code: Some(1),
             ports: vec![port(PublishMode::Host)],
-            problem: None,
+            condition: None,
             is_final_exit: false,
         },
         job_iteration: 6,

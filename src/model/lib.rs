@@ -46,6 +46,7 @@ pub mod problem;
 pub mod process;
 pub mod project_record;
 pub mod protocol;
+pub mod redaction;
 pub mod resource;
 pub mod restore;
 pub mod restore_point;

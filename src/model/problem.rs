@@ -1,6 +1,6 @@
 //! An error or a warning for the user: its cause, its remedy and the names that it mentions.
 //!
-//! `Display` gives the one-line text that logs, Docker's clients and older releases get, in which
+//! `Display` gives the one-line text that logs and Docker's clients get, in which
 //! each command is in single quotes. The CLI lays out the fields instead. A text that arrives without
 //! fields becomes a problem that has only a cause, so the CLI prints it as it is.
 
@@ -13,19 +13,11 @@ use skep_base::{error_chain, escape};
 
 use crate::engine::reflect::{Reflect, Shape};
 
-/// The feature level from which nodes send and store the fields of a problem.
-pub const LEVEL: u32 = 13;
-
-/// The most problems in one [`Details`]. A further one is sent only as text.
-const DETAILS_MAX: usize = 256;
-
 /// Dereferences to its [`Fields`], which are boxed so that a `Result` with a problem stays small.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem(Box<Fields>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase")]
 pub struct Fields {
     /// What is wrong. It has no command.
     pub cause: String,
@@ -49,20 +41,12 @@ pub struct Phrase {
     pub is_pasteable: bool,
 }
 
-crate::json_keys!(@reflect Fields { cause, separator, remedy, names });
 crate::json_keys!(@reflect Phrase { text, command, is_pasteable });
 
 impl Problem {
     #[must_use]
     pub fn new(cause: impl Into<String>) -> Self {
         Self(Box::new(Fields { cause: cause.into(), ..Fields::default() }))
-    }
-
-    /// The first candidate that has exactly this text, or else a problem with the text as its cause.
-    #[must_use]
-    pub fn from_text<'a>(text: &str, candidates: impl IntoIterator<Item = &'a Self>) -> Self {
-        let found = candidates.into_iter().find(|problem| problem.to_string() == text);
-        found.cloned().unwrap_or_else(|| Self::new(text))
     }
 
     /// An error with its chain of causes. If the chain ends in a problem, the result has its remedy
@@ -180,9 +164,9 @@ impl Problem {
         joined
     }
 
-    /// Changes each of its texts, including the commands and the names.
+    /// Escapes each of its texts with `change`, including the commands and the names.
     #[must_use]
-    pub fn map_text(mut self, change: impl Fn(&str) -> String) -> Self {
+    pub fn escaped(mut self, change: impl Fn(&str) -> String) -> Self {
         let Fields { cause, separator, remedy, names } = &mut *self;
         let phrases = remedy.iter_mut().flat_map(|phrase| [&mut phrase.text, &mut phrase.command]);
         for text in [cause, separator].into_iter().chain(phrases).chain(names) {
@@ -194,7 +178,7 @@ impl Problem {
     /// Escapes all control characters, so that the problem fits one line.
     #[must_use]
     pub fn single_line(self) -> Self {
-        self.map_text(|text| escape::single_line(text).into_owned())
+        self.escaped(|text| escape::single_line(text).into_owned())
     }
 
     /// Limits the text to `bytes_max`, and the names and the number of phrases to as much again. A
@@ -242,13 +226,11 @@ impl DerefMut for Problem {
     }
 }
 
+/// The API has a problem's text in its place.
 impl Reflect for Problem {
     fn reset(&mut self) -> Shape<'_> {
-        self.0.reset()
-    }
-
-    fn child(&mut self, index: usize, key: &str) -> Option<&mut dyn Reflect> {
-        self.0.child(index, key)
+        *self = Self::default();
+        self.cause.reset()
     }
 }
 
@@ -287,68 +269,9 @@ impl From<&str> for Problem {
     }
 }
 
-/// The binary encoding of a problem in a place where released nodes expect a string, for
-/// `#[serde(with = "problem::as_text")]`. From feature level 13, the fields follow the text.
-pub mod as_text {
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-    use skep_base::encoding::schema::Advisory;
-
-    use super::Problem;
-
-    #[derive(Serialize, Deserialize)]
-    struct Encoded {
-        text: String,
-        #[serde(with = "Advisory::<13>")]
-        fields: Option<Problem>,
-    }
-
-    pub fn serialize<S: Serializer>(problem: &Problem, serializer: S) -> Result<S::Ok, S::Error> {
-        let fields = problem.has_fields().then(|| problem.clone());
-        Encoded { text: problem.to_string(), fields }.serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Problem, D::Error> {
-        let Encoded { text, fields } = Encoded::deserialize(deserializer)?;
-        Ok(Problem::from_text(&text, &fields))
-    }
-}
-
-/// The fields of the messages in one object of the API. The object has each message as text too,
-/// where released clients read it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(transparent)]
-pub struct Details(Vec<Problem>);
-
-impl Details {
-    /// Keeps the fields of `problem`, and returns its text.
-    #[must_use]
-    pub fn record(&mut self, problem: Problem) -> String {
-        let text = problem.to_string();
-        if problem.has_fields() && self.0.len() < DETAILS_MAX && !self.0.contains(&problem) {
-            self.0.push(problem);
-        }
-        text
-    }
-
-    #[must_use]
-    pub fn record_all(&mut self, problems: Vec<Problem>) -> Vec<String> {
-        problems.into_iter().map(|problem| self.record(problem)).collect()
-    }
-
-    /// The problem that has this text. It has only a cause if the sender has recorded none.
-    #[must_use]
-    pub fn of(&self, text: &str) -> Problem {
-        Problem::from_text(text, &self.0)
-    }
-}
-
-impl Reflect for Details {
-    fn reset(&mut self) -> Shape<'_> {
-        self.0.reset()
-    }
-
-    fn child(&mut self, index: usize, key: &str) -> Option<&mut dyn Reflect> {
-        self.0.child(index, key)
+impl From<Fields> for Problem {
+    fn from(fields: Fields) -> Self {
+        Self(Box::new(fields))
     }
 }
 
@@ -367,10 +290,7 @@ pub fn argument(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use skep_base::encoding::schema;
-
     use super::*;
-    use crate::engine::ErrorBody;
 
     fn missing() -> Problem {
         Problem::new("no node has a").about("a").run("create it with", "skep volume create a")
@@ -427,39 +347,5 @@ mod tests {
         assert_eq!(Problem::from_error(&error), missing().prefixed("cannot mount: "));
         let error = Outer(io::Error::other("it failed"));
         assert_eq!(Problem::from_error(&error), Problem::new("cannot mount: it failed"));
-    }
-
-    #[test]
-    fn a_released_node_gets_only_the_text() {
-        #[derive(Debug, PartialEq, Serialize, Deserialize)]
-        struct Refusal(#[serde(with = "as_text")] Problem);
-
-        let text = missing().to_string();
-        let released = schema::encode(&Refusal(missing()), 12).unwrap();
-        assert_eq!(released.level, schema::BASE_LEVEL);
-        assert_eq!(released.bytes, postcard::to_vec(&text).unwrap());
-        assert_eq!(schema::decode(&released.bytes, 12), Some(Refusal(Problem::new(text))));
-        let current = schema::encode(&Refusal(missing()), 13).unwrap();
-        assert_eq!(schema::decode(&current.bytes, current.level), Some(Refusal(missing())));
-    }
-
-    #[test]
-    fn the_fields_cross_the_api_beside_the_text() {
-        let mut body = ErrorBody::default();
-        body.message = body.details.record(missing());
-        let json = serde_json::to_string(&body).unwrap();
-        let received: ErrorBody = serde_json::from_str(&json).unwrap();
-        assert_eq!(received.details.of(&received.message), missing());
-    }
-
-    #[test]
-    fn a_message_without_fields_has_the_body_of_docker() {
-        let mut body = ErrorBody::default();
-        body.message = body.details.record(Problem::new("it failed: run 'skep a'"));
-        assert_eq!(
-            serde_json::to_string(&body).unwrap(),
-            r#"{"message":"it failed: run 'skep a'"}"#
-        );
-        assert_eq!(body.details.of(&body.message), Problem::new("it failed: run 'skep a'"));
     }
 }

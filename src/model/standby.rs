@@ -16,7 +16,7 @@ use super::service::Labels;
 use super::standby_history::{self, History, HistoryAction, HistoryEvent, HistoryPolicy};
 use super::volume_copy::Stamp;
 use crate::data_name::DataName;
-use crate::problem::{self, Problem};
+use crate::problem::Problem;
 
 /// The kind of the store resources that hold a [`Standby`]. Their name is the standby's id.
 pub const RESOURCE_KIND: &str = "volume-standby";
@@ -83,7 +83,6 @@ pub struct Standby {
     pub copied: Copied,
     pub phase: Phase,
     /// Why the last promotion or restore failed.
-    #[serde(with = "problem::as_text")]
     pub error: Problem,
     /// The record comes from a [`ReportedCopy`]. No round runs until the user adds the standby
     /// again, because a worker must not choose the data that it receives.
@@ -275,7 +274,6 @@ pub enum StandbyCommand {
     },
     Abort {
         step: u64,
-        #[serde(with = "problem::as_text")]
         error: Problem,
         #[serde(with = "Advisory::<12>")]
         kind: FailureKind,
@@ -545,6 +543,22 @@ impl Phase {
     }
 }
 
+/// The problem of [`FailureKind::OlderSource`]. Its names are the `older` data on the `holder`.
+#[must_use]
+pub fn older_source(standby: &DataName, holder: &str, older: &[DataName]) -> Problem {
+    let release =
+        |name: &DataName| format!("skep volume release --to {holder} {}", name.argument());
+    let release_all = Vec::from_iter(older.iter().map(release)).join(" && ");
+    Problem::new(format!(
+        "the copy is newer than the disk of {holder}, as after a card image was restored, so it gets \
+         no rounds"
+    ))
+    .about_all(older)
+    .separated_by(". ")
+    .mention("To continue from the copy, run", format!("skep volume promote {}", standby.argument()))
+    .mention(format!(". To keep the files on {holder} instead, run"), release_all)
+}
+
 impl Standby {
     /// Whether the standby keeps files of this volume or bind source, and is not being removed.
     #[must_use]
@@ -637,6 +651,8 @@ impl Standby {
     /// # Errors
     /// When the payload is malformed or of an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::STANDBY, VERSION)
+        let mut record = wire::split(bytes, RECORD_BYTES_MAX)?.0.decode(Kind::STANDBY, VERSION)?;
+        crate::migration::upgrade_standby(&mut record);
+        Ok(record)
     }
 }

@@ -17,6 +17,7 @@ use super::resource::Generic;
 use super::service::{ContainerSpec, Labels, Port, Service, TaskSpec};
 use crate::label;
 use crate::problem::Problem;
+use crate::status::Condition;
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
 /// measured on its monotonic clock. A standby can extend it ([`super::lease`]).
@@ -344,7 +345,7 @@ impl TaskState {
 }
 
 /// What a worker observed of a task.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskStatus {
     pub state: TaskState,
     /// When the task entered `state`.
@@ -352,58 +353,18 @@ pub struct TaskStatus {
     /// Swarm's message for the phase: `created`, `preparing`, `started`, …
     pub message: String,
     /// What went wrong; empty when nothing did.
-    pub err: String,
+    pub err: Problem,
     /// Process id of the container's first process on its node; 0 when there is none.
     pub pid: u32,
     /// Set once the container has exited.
     pub exit_code: Option<i32>,
     /// Host-mode ports, with the numbers that the node bound.
     pub ports: Vec<Port>,
-    /// The fields of `err`, if it has a remedy or mentions names.
-    #[serde(with = "Advisory::<13>")]
-    pub problem: Option<Problem>,
+
     /// The program has exited by itself, and its policy restarts only an interrupted task
     /// ([`super::service::RestartPolicy::on_interruption`]).
-    #[serde(with = "Since::<14>")]
     pub is_final_exit: bool,
-}
-
-impl TaskStatus {
-    /// What went wrong. It has only a cause if the node or the leader runs an older release.
-    #[must_use]
-    pub fn error(&self) -> Problem {
-        Problem::from_text(&self.err, &self.problem)
-    }
-
-    /// Whether both differ at most in the fields of their error. A store below feature level 13
-    /// and a task record on disk lack those.
-    #[must_use]
-    pub fn equals_as_text(&self, other: &Self) -> bool {
-        let Self {
-            state,
-            timestamp,
-            message,
-            err,
-            pid,
-            exit_code,
-            ports,
-            problem: _,
-            is_final_exit,
-        } = self;
-        *state == other.state
-            && *timestamp == other.timestamp
-            && *message == other.message
-            && *err == other.err
-            && *pid == other.pid
-            && *exit_code == other.exit_code
-            && *ports == other.ports
-            && *is_final_exit == other.is_final_exit
-    }
-
-    pub fn set_error(&mut self, problem: Problem) {
-        self.err = problem.to_string();
-        self.problem = problem.has_fields().then_some(problem);
-    }
+    pub condition: Option<Condition>,
 }
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 //! The reported state alone misleads. A task stays `running` while its node is down, and after a
 //! reboot until its container has started again or its data has returned.
 
-use skep_base::time::Wall;
-
 use super::engine;
+use super::status::ConditionKind;
 use super::task::{TaskState, TaskStatus};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,45 +49,58 @@ impl Verdict {
     }
 }
 
-impl TaskStatus {
-    #[must_use]
-    pub fn verdict(&self, is_node_down: bool) -> Verdict {
-        match self.state {
-            TaskState::Complete => Verdict::Completed,
-            TaskState::Failed | TaskState::Rejected => Verdict::Failed,
-            state if state.is_terminal() => Verdict::Stopped,
-            _ if self.is_stopped_locally() => Verdict::Stopped,
+/// The parts of a task's status that decide its verdict.
+struct Observed {
+    state: TaskState,
+    condition: ConditionKind,
+    has_process: bool,
+    has_error: bool,
+}
+
+impl Observed {
+    fn verdict(self, is_node_down: bool) -> Verdict {
+        match (self.state, self.condition) {
+            (TaskState::Complete, _) => Verdict::Completed,
+            (TaskState::Failed | TaskState::Rejected, _) => Verdict::Failed,
+            (state, _) if state.is_terminal() => Verdict::Stopped,
+            (_, ConditionKind::StoppedLocally) => Verdict::Stopped,
             _ if is_node_down => Verdict::Lost,
-            _ if self.awaits_data() => Verdict::Blocked,
-            TaskState::Starting => Verdict::Starting,
-            TaskState::Running if self.pid != 0 && self.is_unhealthy() => Verdict::Unhealthy,
-            TaskState::Running if self.pid != 0 => Verdict::Running,
-            _ if self.err.is_empty() => Verdict::Waiting,
-            _ => Verdict::Blocked,
+            (_, ConditionKind::AwaitsData) => Verdict::Blocked,
+            (TaskState::Starting, _) => Verdict::Starting,
+            (TaskState::Running, ConditionKind::Unhealthy) if self.has_process => {
+                Verdict::Unhealthy
+            }
+            (TaskState::Running, _) if self.has_process => Verdict::Running,
+            _ if self.has_error => Verdict::Blocked,
+            _ => Verdict::Waiting,
         }
     }
 }
 
-impl engine::task::Task {
-    /// Needs only fields that every release sends.
+impl TaskStatus {
     #[must_use]
     pub fn verdict(&self, is_node_down: bool) -> Verdict {
-        let engine::task::TaskStatus { state, message, err, container_status, .. } = &self.status;
-        let mut status = TaskStatus {
-            state: *state,
-            timestamp: Wall(0),
-            message: message.clone(),
-            err: err.clone(),
-            pid: container_status.iter().all(|it| it.pid != 0).into(),
-            exit_code: None,
-            ports: Vec::new(),
-            problem: None,
-            is_final_exit: false,
+        let observed = Observed {
+            state: self.state,
+            condition: self.condition_kind(),
+            has_process: self.pid != 0,
+            has_error: !self.err.is_empty(),
         };
-        if self.status.unhealthy {
-            status.mark_unhealthy();
-        }
-        status.verdict(is_node_down)
+        observed.verdict(is_node_down)
+    }
+}
+
+impl engine::task::Task {
+    #[must_use]
+    pub fn verdict(&self, is_node_down: bool) -> Verdict {
+        let status = &self.status;
+        let observed = Observed {
+            state: status.state,
+            condition: if status.unhealthy { ConditionKind::Unhealthy } else { status.condition },
+            has_process: status.container_status.iter().all(|it| it.pid != 0),
+            has_error: !status.err.is_empty(),
+        };
+        observed.verdict(is_node_down)
     }
 
     #[must_use]
@@ -141,7 +153,7 @@ mod tests {
             (running, "", true, Verdict::Lost),
             (rebooted, "", false, Verdict::Waiting),
             (rebooted, r#", "Unhealthy": true"#, false, Verdict::Waiting),
-            (running, r#", "Message": "waiting for its data""#, false, Verdict::Blocked),
+            (running, r#", "Condition": "awaits-data""#, false, Verdict::Blocked),
             (r#""State": "complete""#, "", true, Verdict::Completed),
             (r#""State": "orphaned""#, "", true, Verdict::Stopped),
             (r#""State": "rejected""#, "", false, Verdict::Failed),

@@ -81,7 +81,7 @@ pub struct ClaimedCopy {
 pub type Claims = BTreeMap<DataName, ClaimedCopy>;
 
 /// Why a node's copy is not the claimed one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mismatch {
     Missing,
     /// The node has an older copy, or one that it cannot identify.

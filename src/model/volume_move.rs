@@ -6,7 +6,7 @@ use skep_base::encoding::wire::{self, Kind, WireError};
 use skep_base::id::NodeId;
 
 use crate::data_name::DataName;
-use crate::problem::{self, Problem};
+use crate::problem::Problem;
 
 /// The kind of the store resources that hold a [`VolumeMove`]. Their name is the move's id.
 pub const RESOURCE_KIND: &str = "volume-move";
@@ -56,7 +56,6 @@ pub struct VolumeMove {
     pub to_name: String,
     pub phase: Phase,
     /// Why the move was aborted, or why a completed move kept the source's copy.
-    #[serde(with = "problem::as_text")]
     pub error: Problem,
 }
 
@@ -87,12 +86,7 @@ pub enum MoveCommand {
     /// The work of `phase` is done. Refused if the move is in another phase.
     Advance { id: u64, phase: Phase },
     /// The work of `phase` has failed. Refused if the move is in another phase.
-    Abort {
-        id: u64,
-        phase: Phase,
-        #[serde(with = "problem::as_text")]
-        error: Problem,
-    },
+    Abort { id: u64, phase: Phase, error: Problem },
     /// Aborts a move at the user's request, unless tasks may have started on the target. If the move
     /// [has kept the old copy](VolumeMove::has_kept_source), the user accepts that instead.
     Cancel { id: u64 },

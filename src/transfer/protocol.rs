@@ -23,7 +23,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 
 use serde::{Deserialize, Serialize};
 use skep_model::data_name::DataName;
-use skep_model::problem::Problem;
+use skep_model::problem::{Fields, Problem};
 use skep_model::restore_point::Point;
 use skep_model::service::Labels;
 use skep_model::standby::{FailureKind, NodeRequest};
@@ -165,7 +165,7 @@ pub enum Message {
     /// Frames of changes follow as one deflate stream. Only an undo log has it.
     Compressed,
     /// The problem whose text the preceding `Busy` or `Failed` has.
-    Problem(Problem),
+    Problem(Fields),
 }
 
 impl Message {
@@ -230,7 +230,7 @@ impl<'a> FrameReader<'a> {
             return Ok(Problem::new(text));
         }
         match self.read()? {
-            Message::Problem(problem) => Ok(problem),
+            Message::Problem(fields) => Ok(fields.into()),
             _ => Err(PassError::protocol("a failure without its problem")),
         }
     }

@@ -12,7 +12,6 @@ use skep_model::engine::{Version, node as json};
 use skep_model::node::{Availability, Node, NodeState, Role};
 use skep_model::resource::Generic;
 use skep_model::security::pem;
-use skep_model::status::OUTBOUND_ONLY;
 
 use super::int;
 use crate::errors::ApiError;
@@ -66,8 +65,9 @@ pub(crate) fn node(node: &Node, state: NodeState, view: &View, tls_info: TlsInfo
         },
         status: json::NodeStatus {
             state,
+            outbound_only: description.outbound_only.is_some(),
             message: description.outbound_only.map_or_else(String::new, |lan| {
-                format!("{OUTBOUND_ONLY}, relayed by the managers; its own address is {}", lan.ip())
+                format!("outbound-only, relayed by the managers; its own address is {}", lan.ip())
             }),
             addr: node.address.clone(),
         },

@@ -6,7 +6,6 @@ use skep_base::time::Wall;
 use skep_logic::view::View;
 use skep_model::engine::{Empty, Version, service as json};
 use skep_model::node::NodeState;
-use skep_model::problem::Details;
 use skep_model::protocol::route::Source;
 use skep_model::service::{
     Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
@@ -41,7 +40,7 @@ pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> js
         update_status: service.update_status.as_ref().map(update_status),
         service_status: None,
         warnings: Vec::new(),
-        details: Details::default(),
+        details: Vec::new(),
         job_status: service.job.map(|job| json::JobStatus {
             job_iteration: Version { index: job.iteration },
             last_execution: match job.last_execution {
@@ -189,7 +188,12 @@ fn update_status(status: &UpdateStatus) -> json::UpdateStatus {
         state: status.state,
         started_at: status.started.map(|time| time.to_string()),
         completed_at: status.completed.map(|time| time.to_string()),
-        message: status.message.clone(),
+        message: match &status.hold {
+            Some(hold) => format!("held after a restore: {hold}"),
+            None => status.message.clone(),
+        },
+        held: status.hold.is_some(),
+        failed_task_id: status.failed_task.map(|task| task.to_string()),
     }
 }
 

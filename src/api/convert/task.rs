@@ -7,7 +7,6 @@ use skep_base::id::ServiceId;
 use skep_logic::view::View;
 use skep_model::container::ContainerStanding;
 use skep_model::engine::{Version, task as json};
-use skep_model::problem::Details;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
 
@@ -51,7 +50,6 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
         || (task.container.is_some() && task.has_running_container());
     let service = view.services.iter().find(|service| service.id == task.service);
     let is_job = service.is_some_and(|service| service.job.is_some());
-    let mut details = Details::default();
     json::Task {
         id: task.id.to_string(),
         version: Version { index: task.meta.version },
@@ -66,9 +64,10 @@ fn convert(task: &Task, view: &View, templates: &mut Templates) -> json::Task {
             timestamp: status.timestamp.to_string(),
             state: status.state,
             message: status.message.clone(),
-            err: details.record(status.error()),
-            details,
+            err: status.err.clone(),
+
             unhealthy: status.is_unhealthy(),
+            condition: status.condition_kind(),
             container_status: started.then(|| json::ContainerStatus {
                 container_id: task.container_id().to_string(),
                 pid: i64::from(status.pid),

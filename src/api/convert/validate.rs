@@ -6,7 +6,7 @@ use crate::errors::ApiError;
 
 /// A 400 error formatted like swarmkit's validation errors.
 pub(crate) fn invalid(text: impl AsRef<str>) -> ApiError {
-    ApiError::invalid(format!("rpc error: code = InvalidArgument desc = {}", text.as_ref()))
+    ApiError::invalid(text.as_ref()).with_rpc_status("InvalidArgument")
 }
 
 /// Parses a non-negative duration in nanoseconds.

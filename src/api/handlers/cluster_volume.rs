@@ -11,7 +11,6 @@ use skep_model::data_name::DataName;
 use skep_model::engine::state::CopyNodeState;
 use skep_model::engine::volume::{BindClaim, ClusterVolume, ClusterVolumeList};
 use skep_model::node::{Availability, NodeState};
-use skep_model::problem::Details;
 use skep_model::volume::ClaimCommand;
 use skep_model::volume_move::VolumeMove;
 
@@ -49,7 +48,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let standbys = super::standby::all(engine, &view);
     Ok(Reply::json(&ClusterVolumeList {
         volumes,
-        warnings: warning.into_iter().collect(),
+        warnings: warning.into_iter().map(Into::into).collect(),
         binds,
         standbys,
         ..ClusterVolumeList::default()
@@ -121,7 +120,6 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
     let claims = claims.filter(|it| it.provisional.is_none() || !is_absent);
     let is_moving = |it: &&VolumeMove| it.from == copy.node && it.locks(&copy.name);
     let moving_to = view.volume_moves.iter().find(is_moving).map(|it| it.to_name.clone());
-    let mut details = Details::default();
     ClusterVolume {
         remote: reported.is_some_and(|it| !it.local),
         claimed_by: claims.map(|it| it.service.clone()).collect(),
@@ -130,8 +128,8 @@ fn to_json(copy: VolumeCopy, view: &View) -> ClusterVolume {
         released: record.is_released(copy.node),
         generation: reported.map_or(0, |it| it.stamp.generation),
         image_path: volume_usage::image_path(view, &copy.name),
-        problem: details.record(problems::of_copy(view, &copy.name, copy.node).unwrap_or_default()),
-        details,
+        problem: problems::of_copy(view, &copy.name, copy.node).unwrap_or_default(),
+        details: Vec::new(),
         moving_to: moving_to.unwrap_or_default(),
         name: copy.name,
         node_id: copy.node.to_string(),

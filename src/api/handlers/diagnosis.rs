@@ -11,7 +11,6 @@ use skep_logic::project;
 use skep_logic::volume_usage::problems;
 use skep_model::engine::diagnosis::{Member, Membership};
 use skep_model::node::{Node, NodeState};
-use skep_model::problem::Details;
 use skep_model::problem::Problem;
 
 use crate::errors::ApiError;
@@ -73,17 +72,18 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         feature_level: node.feature_level(),
         is_metered: view.dispatcher.ping_interval_of(node, feature_level).is_some(),
     };
-    let mut details = Details::default();
+    let (warned_services, service_warnings) = problems::lines(&view).into_iter().unzip();
     Ok(Reply::json(&Membership {
         has_quorum,
         feature_level,
         members: view.nodes.iter().map(member).collect(),
-        service_warnings: details.record_all(problems::lines(&view)),
+        service_warnings,
+        warned_services,
         replaces_managers: view.cluster.as_ref().is_some_and(|cluster| cluster.managers > 0),
-        manager_warnings: details.record_all(Catalog::with_view(&view, replacement::problems)),
+        manager_warnings: Catalog::with_view(&view, replacement::problems),
         standbys: super::standby::all(engine, &view),
         projects: Catalog::with_view(&view, project::notices),
-        details,
+        details: Vec::new(),
     }))
 }
 

@@ -13,7 +13,6 @@ use skep_model::engine::payload::{self as json, PayloadComparison};
 use skep_model::engine::{Created, Driver, Version};
 use skep_model::object::Meta;
 use skep_model::payload::{Annotations, PayloadKind};
-use skep_model::problem::Details;
 
 use crate::convert::as_written;
 use crate::convert::payload::{TEMPLATE_DRIVER, drivers_with_options, parse};
@@ -88,9 +87,7 @@ pub(super) fn create(
     let command::Reply::Created { id } = engine.command(command)? else {
         return Err(ApiError::new(500, format!("the manager did not return the {kind}'s ID")));
     };
-    let mut details = Details::default();
-    let warnings = details.record_all(warnings);
-    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings, details }))
+    Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings, details: Vec::new() }))
 }
 
 /// `POST /secrets/{id}/update` and `POST /configs/{id}/update`. The request may omit the data.

@@ -10,7 +10,6 @@ use skep_logic::volume_usage::{problems, start_first_warning};
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
-use skep_model::problem::Details;
 use skep_model::service::{DataGuards, MountKind, RESTRICT_EGRESS_LEVEL, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
@@ -42,7 +41,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
         .map(|service| {
             let mut json = convert::service::service(service, &view, request.version);
             let own = problems.remove(json.spec.name.as_str()).unwrap_or_default();
-            json.warnings = json.details.record_all(own);
+            json.warnings = own;
             if with_status {
                 json.service_status = Some(convert::service::status(service, &view));
             }
@@ -61,7 +60,7 @@ pub(super) fn inspect(
     let view = engine.view()?;
     let mut json = convert::service::service(lookup(&view, name_or_id)?, &view, request.version);
     let own = problems::by_service(&view).remove(json.spec.name.as_str()).unwrap_or_default();
-    json.warnings = json.details.record_all(own);
+    json.warnings = own;
     if request.query.flag("insertDefaults") {
         convert::service::insert_defaults(&mut json.spec);
     }
@@ -89,11 +88,10 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
-        command::Reply::Created { id } => {
-            let mut details = Details::default();
-            let warnings = details.record_all(warnings);
-            Ok(Reply::json_with(201, &Created { id: id.to_string(), warnings, details }))
-        }
+        command::Reply::Created { id } => Ok(Reply::json_with(
+            201,
+            &Created { id: id.to_string(), warnings, details: Vec::new() },
+        )),
         command::Reply::Done | command::Reply::View(_) => Err(unexpected_reply()),
     }
 }
@@ -181,9 +179,7 @@ pub(super) fn update(
     let command = Command::UpdateService { id: service.id, version, spec };
     match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
         command::Reply::Done => {
-            let mut details = Details::default();
-            let warnings = details.record_all(warnings);
-            Ok(Reply::json(&ServiceUpdateResponse { warnings, details }))
+            Ok(Reply::json(&ServiceUpdateResponse { warnings, details: Vec::new() }))
         }
         command::Reply::Created { .. } | command::Reply::View(_) => Err(unexpected_reply()),
     }

@@ -9,7 +9,6 @@ use skep_logic::manager::preview;
 use skep_logic::view::View;
 use skep_logic::volume_usage::start_first_warning;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
-use skep_model::problem::Details;
 use skep_model::problem::Problem;
 
 use super::{present_image, service_data, service_image};
@@ -57,14 +56,12 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let nodes = nodes.iter().map(ToString::to_string).collect();
     let normalised_container = convert::container::task_spec(&spec.task).container_spec;
     let spec = convert::service::spec(&spec, http_request.version);
-    let mut details = Details::default();
-    let warnings = details.record_all(warnings);
     Ok(Reply::json(&ServiceCheck {
         spec,
         nodes,
         warnings,
         normalised_container,
         image_volumes,
-        details,
+        details: Vec::new(),
     }))
 }

@@ -40,9 +40,9 @@ pub(super) fn claim_data(
     let mut spec = spec.into_spec();
     for result in &plan.services {
         if let Some(text) = result.errors.first() {
-            return Err(ApiError::new(409, result.details.of(text)));
+            return Err(ApiError::new(409, text.clone()));
         }
-        warnings.extend(result.warnings.iter().map(|text| result.details.of(text)));
+        warnings.extend(result.warnings.iter().map(|text| text.clone()));
         let json::DataPlan { binds, group, constraints, .. } = result.data.clone();
         spec.deployment.data = DataPlan { binds, group, constraints, ..DataPlan::default() };
     }

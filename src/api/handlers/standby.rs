@@ -17,7 +17,6 @@ use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
 use skep_model::label;
 use skep_model::node::NodeState;
-use skep_model::problem::Details;
 use skep_model::problem::Problem;
 use skep_model::standby::{
     EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
@@ -389,7 +388,6 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let obstacle =
         settings.failover_after.and(failover_obstacle(nodes, Some(record.copied.holder)));
     let summary = status.last_round.map(|it| it.1);
-    let mut details = Details::default();
     let mut notices = round_notices(&status, &name(record.copied.holder));
     notices.extend(history_notice(record, node_removed));
     json::Standby {
@@ -426,13 +424,13 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         can_copy: status.can_copy,
         stop_after: status.stop_after.map(Span::as_nanos),
         kill_after: status.kill_after.map(Span::as_nanos),
-        failover_obstacle: details.record(obstacle.unwrap_or_default()),
+        failover_obstacle: obstacle.unwrap_or_default(),
         problem_kind: (!status.problem.is_empty()).then_some(status.problem_kind),
-        problem: details.record(status.problem),
-        destination_problem: details.record(status.destination_problem),
+        problem: status.problem,
+        destination_problem: status.destination_problem,
         lacks_only_image: false,
         error_kind: record.error_kind.filter(|_| !record.error.is_empty()),
-        error: details.record(record.error.clone()),
-        details,
+        error: record.error.clone(),
+        details: Vec::new(),
     }
 }

@@ -17,7 +17,6 @@ use skep_model::engine::system::{
     Commit, Component, IndexConfig, Info, Peer, PlatformName, Plugins, RegistryConfig, Runtime,
     SwarmInfo, SystemVersion,
 };
-use skep_model::problem::Details;
 use skep_model::protocol::peer::ManagerAddress;
 
 use super::container;
@@ -131,13 +130,13 @@ pub(super) fn info(engine: &dyn Engine, query: &Query) -> Result<Reply, ApiError
                     }
                     info.warnings.extend_from_slice(&info.swarm.warnings);
                     let problems = problems::lines(&view);
-                    info.warnings.extend(problems.iter().map(|it| format!("WARNING: {it}")));
+                    info.warnings.extend(problems.iter().map(|(_, it)| format!("WARNING: {it}")));
                 }
                 // There may be no leader. Still report the local information.
                 Err(failure) => {
                     info.swarm = local_swarm_info(engine, node)?;
                     info.swarm.control_available = true;
-                    info.swarm.error = info.swarm.details.record(failure.problem());
+                    info.swarm.error = failure.problem();
                 }
             }
         }
@@ -261,7 +260,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         node_addr: local_node.map(|(node, _)| node.address.clone()).unwrap_or_default(),
         local_node_state: Membership::Active,
         control_available: true,
-        error: String::new(),
+        error: Default::default(),
         nodes: view.nodes.len() as u64,
         managers: managers.len() as u64,
         // The client prints these below the host's warnings.
@@ -272,7 +271,7 @@ fn swarm(engine: &dyn Engine, view: &View) -> SwarmInfo {
         },
         remote_managers: managers,
         floating_ip_holder: String::new(),
-        details: Details::default(),
+        details: Vec::new(),
         cluster,
     }
 }

@@ -9,7 +9,6 @@ use skep_logic::volume_moves;
 use skep_logic::volume_moves::io::Progress;
 use skep_model::data_name::DataName;
 use skep_model::engine::volume as json;
-use skep_model::problem::Details;
 use skep_model::problem::Problem;
 use skep_model::volume_move::{MoveCommand, Phase, VolumeMove};
 
@@ -91,7 +90,6 @@ fn to_json(
     let progress = progress.iter().find(|it| (it.0, it.1) == (current.id, current.phase));
     let progress = progress.map(|it| it.2.clone()).unwrap_or_default();
     let successors = volume_moves::successors(view, current);
-    let mut details = Details::default();
     json::VolumeMove {
         id: current.id,
         volumes: current.volumes.clone(),
@@ -101,10 +99,10 @@ fn to_json(
         phase: current.phase,
         bytes_done: progress.done,
         bytes_total: progress.total,
-        waiting: details.record(progress.waiting),
-        error: details.record(current.error.clone()),
+        waiting: progress.waiting,
+        error: current.error.clone(),
         starting: successors.starting.unwrap_or_default(),
-        task_error: details.record(successors.error.unwrap_or_default()),
-        details,
+        task_error: successors.error.unwrap_or_default(),
+        details: Vec::new(),
     }
 }

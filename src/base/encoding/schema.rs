@@ -134,6 +134,11 @@ pub fn require(level: u32) {
     PASS.set(Pass { needed: pass.needed.max(level), ..pass });
 }
 
+/// Tells [`encode`] that the bytes decode to a different value.
+pub fn mark_lossy() {
+    PASS.set(Pass { lossy: true, ..PASS.get() });
+}
+
 /// An encoded value.
 #[derive(Debug)]
 pub struct Encoded {

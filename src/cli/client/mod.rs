@@ -332,8 +332,7 @@ impl Response {
         }
         let text = self.read_text()?;
         let body = serde_json::from_slice::<ErrorBody>(text.as_bytes());
-        let problem =
-            body.map_or_else(|_not_json| Problem::new(text), |body| body.details.of(&body.message));
+        let problem = body.map_or_else(|_not_json| Problem::new(text), |body| body.message.clone());
         let problem =
             if problem.has_fields() { problem } else { Problem::new(problem.cause.trim()) };
         let name = self.headers.get(error_code::HEADER).and_then(|it| it.to_str().ok());

@@ -1,6 +1,7 @@
 //! Changes the spec of a service.
 
 use skep_model::engine::service::{Service, ServiceSpec, ServiceUpdateResponse};
+use skep_model::problem::Problem;
 
 use super::{Client, encode, retry_on_conflict};
 use crate::error::CliError;
@@ -17,7 +18,7 @@ pub(crate) fn send(
     version: u64,
     spec: &ServiceSpec,
     options: &str,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<Problem>, CliError> {
     let target = format!("{}/update?version={version}&registryAuthFrom=spec{options}", path(id));
     let response = client.post(&target, spec)?;
     if response.trim().is_empty() {

@@ -11,7 +11,7 @@ use crate::args::host::{Check, Uninstall};
 use crate::client::Client;
 use crate::context::{Context, confirm};
 use crate::defaults::DATA_ROOT_DEFAULT;
-use crate::error::{CliError, plain, without_wrapping};
+use crate::error::{CliError, plain};
 use crate::hooks::{CheckResult, Hooks};
 use crate::node_warnings;
 use crate::output::table::align;
@@ -53,7 +53,7 @@ fn daemon_results(client: &Client) -> Vec<CheckResult> {
         Some(CheckResult {
             name: name.to_owned(),
             verdict: CheckResult::WARNING,
-            detail: warning.text,
+            detail: warning.text.to_string(),
         })
     };
     response.warnings.into_iter().filter_map(result).collect()
@@ -150,7 +150,7 @@ fn leave(force: bool, root: &Path, ctx: &mut Context) -> Result<bool, CliError> 
         Ok(_) => Ok(true),
         Err(error) if error.code() == ErrorCode::NotInSwarm => Ok(true),
         Err(CliError::Daemon { code: ErrorCode::NeedsForce, problem, .. }) if !force => {
-            let warning = format!("WARNING! {}", without_wrapping(&problem));
+            let warning = format!("WARNING! {problem}");
             Ok(confirm(ctx, &warning)? && leave(true, root, ctx)?)
         }
         // Only a daemon can stop running tasks, so a stopped one is fine only outside a swarm.

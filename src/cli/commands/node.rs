@@ -75,7 +75,7 @@ pub(super) fn update_spec(
 /// Prints the warnings in the response to an update or a removal, which is empty without any.
 pub(super) fn print_warnings(response: &str) -> Result<(), CliError> {
     let response: Warnings = serde_json::from_slice(response.as_bytes()).unwrap_or_default();
-    response.warnings.iter().try_for_each(|warning| error_line(warning))
+    response.warnings.iter().try_for_each(|warning| error_line(&warning.to_string()))
 }
 
 fn set_role(nodes: &[String], role: &str, ctx: &mut Context) -> Result<(), CliError> {
@@ -133,7 +133,7 @@ fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         let is_back = args.availability.as_deref() == Some("active");
         let cluster = is_back.then(|| ctx.client.get::<Membership>("/skep/check").ok()).flatten();
         let mut hints = cluster.iter().flat_map(|it| &it.projects).filter(|it| !it.hint.is_empty());
-        return hints.try_for_each(|it| ctx.print_error(&capitalize(&it.hint)));
+        return hints.try_for_each(|it| ctx.print_error(&capitalize(&it.hint.to_string())));
     }
     if args.availability.as_deref() != Some("drain") {
         return Err(plain("--move-volumes needs --availability drain"));

@@ -332,7 +332,7 @@ pub(crate) fn leave(args: &Leave, ctx: &mut Context) -> Result<(), CliError> {
                 Err(_) if swarm.error.is_empty() => return Err(error),
                 // This names the unreachable managers, and `takeover`.
                 Err(_) => {
-                    let outage = swarm.details.of(&swarm.error);
+                    let outage = swarm.error.clone();
                     return Err(error.map_problem(|problem| problem.followed_by("\n", outage)));
                 }
             };

@@ -234,7 +234,7 @@ fn swarm(out: &mut String, swarm: &SwarmInfo) -> fmt::Result {
         return Ok(());
     }
     writeln!(out, "  NodeID: {}", swarm.node_id)?;
-    write_if_set(out, "  Error: ", &swarm.error)?;
+    write_if_set(out, "  Error: ", &swarm.error.to_string())?;
     writeln!(out, "  Is Manager: {}", swarm.control_available)?;
     if let Some(cluster) = swarm.cluster.as_ref().filter(|_| swarm.control_available) {
         self::cluster(out, swarm, cluster)?;

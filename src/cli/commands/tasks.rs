@@ -7,7 +7,7 @@ use skep_model::engine::service::{PortConfig, Service};
 use skep_model::engine::task::{LocalTasks, Task};
 use skep_model::image::reference::strip_digest;
 use skep_model::node::NodeState;
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use skep_model::task::TaskState;
 
 use crate::client::{Client, encode};
@@ -157,7 +157,7 @@ fn state_suffix(task: &Task, now: i64) -> String {
         return format!(" ({pull})");
     }
     if task.status.is_pulling() && task.status.err.is_empty() {
-        return format!(" ({})", Wait::Image.message());
+        return format!(" ({})", Condition::AwaitsImage.message());
     }
     match age::parse_micros(&task.not_before).map(|due| due.saturating_sub(now)) {
         Some(remaining @ 1..) => {
@@ -178,7 +178,7 @@ fn task_row(
     let image = task.spec.container_spec.as_ref().map_or("", |spec| spec.image.as_str());
     let is_history = task.has_ended() || task.desired_state == TaskState::Shutdown;
     let limit = if is_history { ERROR_CHARS_MAX } else { WAITING_ERROR_CHARS_MAX };
-    let error = match task.status.err.as_str() {
+    let error = match task.status.err.to_string().as_str() {
         "" => String::new(),
         text if trunc => format!("\"{}\"", ellipsis(&cause::lead_with_cause(text), limit)),
         text => format!("\"{text}\""),

@@ -213,7 +213,7 @@ fn cluster_volume_row(volume: &ClusterVolume, standbys: &[Standby]) -> Row {
         ("Services", volume.services.join(",")),
         ("MovingTo", volume.moving_to.clone()),
         ("Generation", volume.generation.to_string()),
-        ("Problem", volume.problem.clone()),
+        ("Problem", volume.problem.to_string()),
     ])
 }
 

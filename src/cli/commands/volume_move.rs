@@ -188,7 +188,7 @@ impl Evacuation {
             .map_err(|error| plain(error.problem().suffixed(&not_drained)))?;
         let standbys = switchover::between(&ctx.client, None, None)?;
         let listed: ClusterVolumeList = ctx.client.get("/skep/volumes")?;
-        listed.warnings.iter().try_for_each(|warning| ctx.print_error(warning))?;
+        listed.warnings.iter().try_for_each(|warning| ctx.print_error(&warning.to_string()))?;
         let earlier = fetch(&ctx.client)?;
         let (mut moves, mut errors) = (Vec::<VolumeMove>::new(), Vec::new());
         let binds = listed.binds.iter().filter(|it| it.claimed && !it.services.is_empty());
@@ -344,10 +344,7 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
         }
         if !next.waiting.is_empty() && next.waiting != current.waiting {
             bar.clear();
-            ctx.print_error(&format!(
-                "Waiting: {}",
-                with_own_names(&next.details.of(&next.waiting))
-            ))?;
+            ctx.print_error(&format!("Waiting: {}", with_own_names(&next.waiting.clone())))?;
         } else if next.bytes_total > 0 {
             bar.set(next.bytes_done, Some(next.bytes_total));
         }
@@ -374,7 +371,7 @@ fn wait_for_tasks(mut moved: VolumeMove, client: &Client) -> Result<(), CliError
     }
     let VolumeMove { task_error, from, to, .. } = &moved;
     let volume = moved.volumes.first().map_or("VOLUME", DataName::as_str);
-    let problem = moved.details.of(task_error).suffixed(&format!(". The data is on {to}"));
+    let problem = task_error.clone().suffixed(&format!(". The data is on {to}"));
     let command = format!("skep volume move {} {from}", argument(volume));
     Err(plain(problem.next_remedy(". ").mention("Fix the cause, or run", command).advise(".")))
 }
@@ -406,7 +403,7 @@ fn poll(current: &VolumeMove, client: &Client) -> Result<VolumeMove, CliError> {
 
 fn report(ended: &VolumeMove, ctx: &mut Context) -> Result<(), CliError> {
     let VolumeMove { from, to, .. } = ended;
-    let error = ended.details.of(&ended.error);
+    let error = ended.error.clone();
     let volumes = named("volume", &ended.volumes);
     let note = match ended.phase {
         Phase::Aborting | Phase::Failed => {
@@ -447,11 +444,11 @@ fn fetch(client: &Client) -> Result<Vec<VolumeMove>, CliError> {
 
 fn move_row(it: &VolumeMove) -> Row {
     let details = if !it.error.is_empty() {
-        it.error.clone()
+        it.error.to_string()
     } else if it.waiting.is_empty() && it.bytes_total > 0 {
         format!("{}/{}", human_size_3(it.bytes_done), human_size_3(it.bytes_total))
     } else {
-        it.waiting.clone()
+        it.waiting.to_string()
     };
     row([
         ("Volumes", DataName::join(&it.volumes, ",")),

@@ -117,7 +117,7 @@ pub(crate) fn older_disk<'a>(
     // The command's other requests report an error.
     let standbys = crate::client::standbys::fetch(client).unwrap_or_default();
     let mut older = standbys.iter().filter(|it| it.problem_kind() == FailureKind::OlderSource);
-    let Standby { name, problem, details, .. } =
+    let Standby { name, problem, .. } =
         older.find(|it| sources.iter().any(|name| it.covers(name)))?;
-    Some(details.of(problem).prefixed(format!("the standby of {name}: ")).about(name).single_line())
+    Some(problem.clone().prefixed(format!("the standby of {name}: ")).about(name).single_line())
 }

@@ -6,7 +6,7 @@ use skep_model::engine::node::Node;
 use skep_model::engine::project::LeftOut;
 use skep_model::engine::standby::Standby;
 use skep_model::node::NodeState;
-use skep_model::problem::{Details, Problem, argument};
+use skep_model::problem::{Problem, argument};
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -25,15 +25,15 @@ pub(crate) fn explain_exclusions(standby: &Standby, ctx: &mut Context) -> Result
     })
 }
 
-/// `copy` is `standby` or `backup`. `details` has the fields of the reasons.
+/// `copy` is `standby` or `backup`.
 pub(crate) fn explain_left_out(
     all: &mut dyn Iterator<Item = &LeftOut>,
-    details: &Details,
+
     copy: &str,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    for LeftOut { name, reason } in all {
-        let (name, reason) = (own_name(name), with_own_names(&details.of(reason)));
+    for LeftOut { name, reason, .. } in all {
+        let (name, reason) = (own_name(name), with_own_names(reason));
         ctx.print_error(&escape::single_line(&format!("The {copy} leaves out {name}: {reason}.")))?;
     }
     Ok(())
@@ -61,8 +61,7 @@ pub(crate) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), 
 }
 
 pub(crate) fn warn_if_no_failover(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let (data, obstacle) =
-        (names(standby), with_own_names(&standby.details.of(&standby.failover_obstacle)));
+    let (data, obstacle) = (names(standby), with_own_names(&standby.failover_obstacle.clone()));
     if obstacle.is_empty() {
         return Ok(());
     }
@@ -94,7 +93,7 @@ pub(crate) fn warn_if_worker(standby: &Standby, ctx: &mut Context) -> Result<(),
     }
     let Standby { node_name, holder_name, .. } = standby;
     // A worker behind NAT cannot become a manager.
-    let remedy = match node.is_outbound_only() {
+    let remedy = match node.status.outbound_only {
         true => "See 'skep help two-machines'".to_owned(),
         false => format!("To do without that, run 'skep node promote {}'", argument(node_name)),
     };
@@ -116,12 +115,12 @@ pub(crate) fn names(standby: &Standby) -> String {
 
 /// Why the standby does not work, on one line.
 pub(crate) fn problem(standby: &Standby) -> Problem {
-    standby.details.of(&standby.problem).single_line()
+    standby.problem.clone().single_line()
 }
 
 /// Why the last promotion or restore has failed, on one line.
 pub(crate) fn last_error(standby: &Standby) -> Problem {
-    standby.details.of(&standby.error).single_line()
+    standby.error.clone().single_line()
 }
 
 pub(crate) fn duration(nanos: Option<u64>) -> String {

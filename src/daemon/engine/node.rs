@@ -143,10 +143,8 @@ impl Handle {
 
 fn port_warning(RefusedPort { key, reason, .. }: RefusedPort) -> Warning {
     let text = format!("port {key} is not published on this node: {reason}");
-    let mut warning = Warning::new(KIND_PORT, text);
-    warning.port = ListenKey::any(key.port, key.protocol).to_string();
-    warning.reason = warning.details.record(reason);
-    warning
+    let port = ListenKey::any(key.port, key.protocol).to_string();
+    Warning { port, reason, ..Warning::new(KIND_PORT, text) }
 }
 
 fn kill_switch_warning(service: String) -> Warning {

@@ -118,7 +118,7 @@ mod tests {
             let failed = Message::Failed { text: problem.to_string(), kind };
             write_frame(&mut frames, &failed, &[]).unwrap();
             if has_fields {
-                write_frame(&mut frames, &Message::Problem(problem.clone()), &[]).unwrap();
+                write_frame(&mut frames, &Message::Problem((*problem).clone()), &[]).unwrap();
             }
             // The node's end stays open, so waiting for another frame would hang.
             let (mut leader_end, mut node_end) = UnixStream::pair().unwrap();

@@ -3,6 +3,7 @@
 use std::os::unix::net::UnixStream;
 
 use skep_base::id::ClusterId;
+use skep_model::problem::Fields;
 use skep_model::standby::FailureKind;
 use skep_transfer::{Channel, Message, PassError, Request};
 
@@ -57,6 +58,6 @@ fn respond(channel: &mut Channel<'_>, error: Option<&PassError>) -> Result<(), P
         PassError::Busy(_) | PassError::Connection(_) => Message::Busy(text),
     };
     channel.send(&message)?;
-    channel.send(&Message::Problem(error.problem()))?;
+    channel.send(&Message::Problem(Fields::clone(&error.problem())))?;
     channel.flush()
 }

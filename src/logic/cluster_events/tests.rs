@@ -89,7 +89,8 @@ fn service(replicas: u64, image: &str, state: Option<UpdateState>) -> Change {
     service.spec = fixture::spec("web", image, replicas);
     service.spec.task.container.env = vec!["PASSWORD=hunter2".to_owned()];
     let (started, completed, message) = Default::default();
-    service.update_status = state.map(|state| UpdateStatus { state, started, completed, message });
+    service.update_status =
+        state.map(|state| UpdateStatus { state, started, completed, message, ..<_>::default() });
     Change::Put(Object::Service(Box::new(service)))
 }
 

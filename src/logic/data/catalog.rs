@@ -22,7 +22,7 @@ use skep_model::volume_move::{ERROR_BYTES_MAX, VolumeMove};
 use super::{LocalData, local_data, mounted_names};
 use crate::scheduler::NodeTable;
 use crate::store::Store;
-use crate::task_status::stored_problem;
+
 use crate::view::View;
 use crate::volume_record::VolumeRecord;
 
@@ -134,10 +134,9 @@ impl<'a> Catalog<'a> {
             && nodes.all(|node| node.feature_level() >= level)
     }
 
-    /// The error as the record of a move or a standby keeps it at the cluster's feature level.
+    /// The error as the record of a move or a standby keeps it.
     pub(crate) fn stored_error(&self, error: Problem) -> Problem {
-        let level = self.store.cluster().map_or(0, |cluster| cluster.feature_level);
-        stored_problem(error, ERROR_BYTES_MAX, level)
+        error.truncated(ERROR_BYTES_MAX)
     }
 
     /// The volumes and bind sources that a node reports.

@@ -146,7 +146,7 @@ fn node_name(store: &Store, node: Option<NodeId>) -> String {
 fn failure(store: &Store, task: &Task) -> String {
     let status = &task.status;
     let what = if status.state == TaskState::Rejected { "was rejected" } else { "failed" };
-    let cause = if status.err.is_empty() { &status.message } else { &status.err };
+    let cause = if status.err.is_empty() { status.message.clone() } else { status.err.to_string() };
     let node = node_name(store, task.node);
     format!("task {} ({}) {what} on {node}: {cause}", task_name(task), task.id)
 }
@@ -163,7 +163,7 @@ fn movement(store: &Store, old: &Task, new: &Task, is_down: impl Fn(NodeId) -> b
         Some(node) if is_down(node.id) => format!("{from} is down"),
         Some(node) if is_drained(node) => format!("{from} is drained"),
         Some(_) if store.volume_moves().iter().any(took_volume) => "its volume moved".to_owned(),
-        Some(_) if !old.status.err.is_empty() => old.status.err.clone(),
+        Some(_) if !old.status.err.is_empty() => old.status.err.to_string(),
         Some(_) if old.spec_version != new.spec_version => "the service was updated".to_owned(),
         Some(_) if old.is_active() => "rebalancing".to_owned(),
         Some(_) => "the previous task ended".to_owned(),
@@ -236,7 +236,7 @@ mod tests {
                 ..sample::task()
             };
             task.status.state = state;
-            task.status.err = if state == TaskState::Failed { "exit 1" } else { "" }.to_owned();
+            task.status.err = if state == TaskState::Failed { "exit 1" } else { "" }.into();
             let id = format!(" ({})", task.id);
             let lines = self.commit(Object::Task(Box::new(task)));
             lines.iter().map(|line| line.replace(&id, "")).collect()

@@ -27,7 +27,6 @@ use crate::command::Command;
 use crate::command::CommandError;
 use crate::command::Reply;
 use crate::orchestrator::{history_limit, job_status};
-use crate::restore_state::hold_reason;
 use crate::scheduler::TASKS_PER_NODE_MAX;
 use crate::store::Store;
 use crate::view::View;
@@ -209,7 +208,7 @@ impl Manager {
         if self.leader.planned.service_named(&spec.name).is_some() {
             return Err(CommandError::Conflict(
                 Problem::new(format!(
-                    "rpc error: code = AlreadyExists desc = name conflicts with an existing \
+                    "name conflicts with an existing \
                      object: service {} already exists",
                     spec.name
                 ))
@@ -255,7 +254,7 @@ impl Manager {
             None => self.start_rollback(&mut service, request.now)?,
         };
         let current = Precondition::Version(ObjectId::Service(id), version);
-        let is_held = hold_reason(old).is_some();
+        let is_held = old.hold().is_some();
         keep_spec_before_revision(&mut service, &spec);
         if !is_rollback && !is_held && spec.differs_only_in_update_labels(&old.spec) {
             let service = Service { spec, update_status: old.update_status.clone(), ..service };
@@ -317,9 +316,9 @@ impl Manager {
     /// Marks the service as rolling back, and takes its previous spec.
     fn start_rollback(&self, service: &mut Service, now: Now) -> Result<ServiceSpec, CommandError> {
         let previous = service.rollback_target().ok_or_else(|| {
-            CommandError::Invalid(
+            CommandError::Precondition(
                 format!(
-                    "rpc error: code = FailedPrecondition desc = service {} does not have a \
+                    "service {} does not have a \
                      previous spec",
                     service.id
                 )
@@ -331,8 +330,8 @@ impl Manager {
         service.update_status = previous.schedule.is_none().then(|| UpdateStatus {
             state: UpdateState::RollbackStarted,
             started: Some(now.wall),
-            completed: None,
             message: "manually requested rollback".to_owned(),
+            ..UpdateStatus::default()
         });
         Ok(previous)
     }
@@ -482,11 +481,8 @@ impl Manager {
         id: ServiceId,
         old: &[Port],
     ) -> Result<Vec<Port>, CommandError> {
-        allocator::ports(&self.leader.planned, spec, id, old).map_err(|error| {
-            CommandError::Invalid(
-                format!("rpc error: code = InvalidArgument desc = {error}").into(),
-            )
-        })
+        allocator::ports(&self.leader.planned, spec, id, old)
+            .map_err(|error| CommandError::Invalid(error.to_string().into()))
     }
 
     /// The committed state as this manager has it, without confirming that it is current.

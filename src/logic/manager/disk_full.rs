@@ -62,7 +62,7 @@ impl Manager {
             let status = &mut Arc::make_mut(&mut task).status;
             let separator = if status.err.is_empty() { "" } else { "; " };
             let deferral = self.storage_error().problem().prefixed("the manager ");
-            status.set_error(status.error().followed_by(separator, deferral));
+            status.err = status.err.clone().followed_by(separator, deferral);
         }
         task
     }

@@ -129,15 +129,13 @@ impl Manager {
             self.leader.dispatch.reject_task(node, last);
             return;
         };
-        let level = self.log_level();
-        let status = status.map(|status| truncate_status(status, level));
-        let ended =
-            ended.into_iter().map(|(id, status)| (id, truncate_status(status, level))).collect();
+        let status = status.map(truncate_status);
+        let ended = ended.into_iter().map(|(id, status)| (id, truncate_status(status))).collect();
         let chain = RestartChain {
             base,
             status,
             exited: ended,
-            last: (last, truncate_status(task.status.clone(), level)),
+            last: (last, truncate_status(task.status.clone())),
         };
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, now);

@@ -127,16 +127,22 @@ impl Manager {
         // A lost manager keeps its role after a takeover, but is no longer a member.
         let is_lost = node.manager.is_none() && self.node_state(id) != NodeState::Ready;
         if member || (node.spec.role == Role::Manager && !is_lost) {
-            return Err(CommandError::Precondition(format!(
-                "rpc error: code = FailedPrecondition desc = node {id} is a cluster manager and is \
+            return Err(CommandError::Precondition(
+                format!(
+                    "node {id} is a cluster manager and is \
                  a member of the raft cluster. It must be demoted to worker before removal"
-            ).into()));
+                )
+                .into(),
+            ));
         }
         if !force && self.leader.nodes.state(id) == NodeState::Ready {
-            return Err(CommandError::Precondition(format!(
-                "rpc error: code = FailedPrecondition desc = node {id} is not down and can't be \
+            return Err(CommandError::Precondition(
+                format!(
+                    "node {id} is not down and can't be \
                  removed"
-            ).into()));
+                )
+                .into(),
+            ));
         }
         let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
         self.write_request(request, vec![current], self.removal_of(id))?;
@@ -401,7 +407,7 @@ pub(super) struct NewNode {
 }
 
 /// Swarm's error text for demoting the last manager.
-const LAST_MANAGER: &str = "rpc error: code = FailedPrecondition desc = attempting to demote the \
+const LAST_MANAGER: &str = "attempting to demote the \
     last manager of the swarm";
 
 fn node_not_found(id: NodeId) -> CommandError {

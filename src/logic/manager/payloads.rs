@@ -155,18 +155,11 @@ fn check_version(current: u64, expected: u64) -> Result<(), CommandError> {
 fn check_payload(kind: PayloadKind, new: &Payload) -> Result<(), CommandError> {
     check_name(&new.name)
         .and_then(|()| kind.check_data(&new.data, &new.annotations.labels))
-        .map_err(|text| {
-            CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
-        })
+        .map_err(|text| CommandError::Invalid(text.to_string().into()))
 }
 
 fn already_exists(kind: &str, name: &str) -> CommandError {
-    CommandError::Conflict(
-        Problem::new(format!(
-            "rpc error: code = AlreadyExists desc = {kind} {name} already exists"
-        ))
-        .about(name),
-    )
+    CommandError::Conflict(Problem::new(format!("{kind} {name} already exists")).about(name))
 }
 
 fn not_found(kind: &str, id: &dyn std::fmt::Display) -> CommandError {
@@ -181,7 +174,7 @@ fn check_unused(kind: &str, name: &str, users: Vec<String>) -> Result<(), Comman
     };
     Err(CommandError::Invalid(
         Problem::new(format!(
-            "rpc error: code = InvalidArgument desc = {kind} '{name}' is in use by the following \
+            "{kind} '{name}' is in use by the following \
              {services}: {}",
             users.join(", ")
         ))

@@ -185,7 +185,7 @@ impl Manager {
     /// one.
     pub(super) fn record_status(&mut self, now: Now, node: NodeId, id: TaskId, status: TaskStatus) {
         // The report stays pending until the store has exactly this status.
-        let status = truncate_status(status, self.log_level());
+        let status = truncate_status(status);
         let Some(task) = self.leader.planned.task(id) else { return };
         let current = self.leader.reports.status(task);
         if status.state < current.state || &status == current {

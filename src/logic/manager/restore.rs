@@ -14,7 +14,7 @@ use skep_model::volume_copy::LEVEL;
 use super::io::Input;
 use super::{Leadership, Manager};
 use crate::restore::{self, FenceRecord, LocalState, ReturningNode, WORKER_TIMEOUT, exceeds};
-use crate::restore_state::{hold_reason, latest_restore};
+use crate::restore_state::latest_restore;
 use crate::store::Store;
 use crate::worker::Worker;
 
@@ -22,7 +22,7 @@ use crate::worker::Worker;
 /// leader still waits for workers.
 pub(super) fn is_suspended(store: &Store, id: ServiceId) -> bool {
     let Some(service) = store.service(id) else { return false };
-    hold_reason(service).is_some()
+    service.hold().is_some()
         || latest_restore(store).is_some_and(|it| !it.settled && service.meta.version < it.index)
 }
 

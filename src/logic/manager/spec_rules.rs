@@ -53,23 +53,16 @@ pub(super) fn check_expressions(spec: &ServiceSpec) -> Result<Vec<Constraint<'_>
     for text in &spec.task.placement.constraints {
         let checked =
             Constraint::parse(text).and_then(|constraint| constraint.check().map(|()| constraint));
-        constraints.push(checked.map_err(|error| {
-            CommandError::Invalid(format!("rpc error: code = Unknown desc = {error}").into())
-        })?);
+        constraints.push(checked.map_err(|error| CommandError::Invalid(error.to_string().into()))?);
     }
-    template::expand_container(&spec.task.container, None).map_err(|text| {
-        CommandError::Invalid(format!("rpc error: code = InvalidArgument desc = {text}").into())
-    })?;
+    template::expand_container(&spec.task.container, None)
+        .map_err(|text| CommandError::Invalid(text.to_string().into()))?;
     Ok(constraints)
 }
 
 /// An update cannot change a service's name or mode.
 pub(super) fn check_change(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandError> {
-    let refuse = |text: &str| {
-        Err(CommandError::Unimplemented(
-            format!("rpc error: code = Unimplemented desc = {text}").into(),
-        ))
-    };
+    let refuse = |text: &str| Err(CommandError::Unimplemented(text.to_string().into()));
     if old.name != new.name {
         return refuse("renaming services is not supported");
     }

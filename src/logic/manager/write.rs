@@ -237,7 +237,7 @@ fn followers(store: &Store) -> impl Iterator<Item = ServiceId> {
 }
 
 /// Swarm's error for a removal that would lose quorum.
-pub(super) const LOSS_OF_QUORUM: &str = "rpc error: code = FailedPrecondition desc = can't remove \
+pub(super) const LOSS_OF_QUORUM: &str = "can't remove \
     member from the raft: this would result in a loss of quorum";
 
 fn busy_error() -> CommandError {

@@ -75,8 +75,8 @@ pub(crate) fn adopt(tx: &mut Transaction<'_>, chain: &RestartChain) -> bool {
         let unknown = TaskStatus {
             state: TaskState::Failed,
             timestamp: tx.now.wall,
-            err: ERR_STATUS_LOST.to_owned(),
-            problem: None,
+            err: ERR_STATUS_LOST.into(),
+            condition: None,
             ..base.status.clone()
         };
         base.status = chain.status.clone().unwrap_or(unknown);

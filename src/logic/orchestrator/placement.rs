@@ -346,9 +346,9 @@ fn mark_waiting(
 ) {
     let wall = tx.now.wall;
     if let Some(task) = tx.edit(id)
-        && (task.status.state != state || task.status.err != err.to_string())
+        && (task.status.state != state || task.status.err != err)
     {
         task.status = status(state, wall, message);
-        task.status.set_error(err);
+        task.status.err = err;
     }
 }

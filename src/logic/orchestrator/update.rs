@@ -456,16 +456,21 @@ fn handle_failure(
         match restore_previous_spec(tx, restarted_from) {
             Ok(()) => {
                 let message = format!("update rolled back {cause}");
-                set_status(tx, UpdateState::RollbackStarted, message);
+                set_failure(tx, UpdateState::RollbackStarted, message, task);
                 return Progress::RolledBack;
             }
             Err(error) => rollback_error = format!("; no rollback: {error}"),
         }
     }
     if is_rollback {
-        set_status(tx, UpdateState::RollbackPaused, format!("rollback paused {cause}"));
+        set_failure(tx, UpdateState::RollbackPaused, format!("rollback paused {cause}"), task);
     } else {
-        set_status(tx, UpdateState::Paused, format!("update paused {cause}{rollback_error}"));
+        set_failure(
+            tx,
+            UpdateState::Paused,
+            format!("update paused {cause}{rollback_error}"),
+            task,
+        );
     }
     Progress::SameSpec
 }
@@ -527,5 +532,13 @@ fn set_status(tx: &mut Transaction<'_>, state: UpdateState, message: String) {
     let old = service.update_status.as_ref().and_then(|status| status.started);
     let started = if is_start { Some(wall) } else { old };
     let completed = is_finish.then_some(wall);
-    service.update_status = Some(UpdateStatus { state, started, completed, message });
+    service.update_status =
+        Some(UpdateStatus { state, started, completed, message, ..UpdateStatus::default() });
+}
+
+fn set_failure(tx: &mut Transaction<'_>, state: UpdateState, message: String, task: TaskId) {
+    set_status(tx, state, message);
+    if let Some(status) = &mut tx.service_mut().update_status {
+        status.failed_task = Some(task);
+    }
 }

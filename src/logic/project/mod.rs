@@ -20,7 +20,7 @@ use skep_model::host_path::may_hold_data;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::local_data::parse_volume_name;
-use skep_model::problem::{Details, Problem, argument};
+use skep_model::problem::{Problem, argument};
 use skep_model::project_record::{Folder, ProjectRecord};
 use skep_model::revision::Revisions;
 use skep_model::service::Service;
@@ -128,27 +128,19 @@ impl<'a> Project<'a> {
     #[must_use]
     pub fn state(&self, local: Option<NodeId>, to: Option<NodeId>) -> ProjectState {
         let catalog = self.catalog;
-        let group = |part @ Part { node, group, own }: &Part<'_>| {
-            let mut details = Details::default();
-            ProjectGroup {
-                node_id: node.to_string(),
-                node_name: catalog.node_name(*node),
-                data: own.clone(),
-                roots: group.roots(),
-                read_only: group
-                    .names
-                    .iter()
-                    .filter(|it| catalog.is_read_only(it))
-                    .cloned()
-                    .collect(),
-                with_options: group.volumes_with_options().collect(),
-                services: BTreeSet::from_iter(group.services().map(|it| it.spec.name.to_string()))
-                    .into_iter()
-                    .collect(),
-                obstacle: details.record(self.obstacle(part, to).unwrap_or_default()),
-                problem: details.record(self.problem(part).unwrap_or_default()),
-                details,
-            }
+        let group = |part @ Part { node, group, own }: &Part<'_>| ProjectGroup {
+            node_id: node.to_string(),
+            node_name: catalog.node_name(*node),
+            data: own.clone(),
+            roots: group.roots(),
+            read_only: group.names.iter().filter(|it| catalog.is_read_only(it)).cloned().collect(),
+            with_options: group.volumes_with_options().collect(),
+            services: BTreeSet::from_iter(group.services().map(|it| it.spec.name.to_string()))
+                .into_iter()
+                .collect(),
+            obstacle: self.obstacle(part, to).unwrap_or_default(),
+            problem: self.problem(part).unwrap_or_default(),
+            details: Vec::new(),
         };
         let folder = |Folder { node, path, checksum }: &Folder| ProjectFolder {
             node_name: node.map(|it| catalog.node_name(it)).unwrap_or_default(),
@@ -158,16 +150,12 @@ impl<'a> Project<'a> {
         };
         let followers = to.map(|it| self.followers(it)).unwrap_or_default();
         let move_problems = to.map(|it| self.move_problems(it)).unwrap_or_default();
-        let mut details = Details::default();
         ProjectState {
             groups: self.parts.iter().map(group).collect(),
             has_pending_claims: self.has_pending_claims,
             unclaimed: self.unclaimed(),
             followers: followers.iter().map(|it| it.service.spec.name.to_string()).collect(),
-            move_problems: move_problems
-                .into_iter()
-                .map(|problem| details.record(problem))
-                .collect(),
+            move_problems: move_problems.into_iter().map(|problem| problem).collect(),
             standby: self.standby_state(),
             folders: self.record.folders.iter().map(folder).collect(),
             restoring: self.record.restoring.clone(),
@@ -178,7 +166,7 @@ impl<'a> Project<'a> {
             is_restored: self.record.history.is_restored,
             revisions: Some(self.record.history.revisions.clone())
                 .filter(|revisions| *revisions != Revisions::default()),
-            details,
+            details: Vec::new(),
         }
     }
 
@@ -254,7 +242,7 @@ impl<'a> Project<'a> {
             may_hold_data(name.as_str()) && !roots.iter().any(|root| root.contains(name))
         });
         let reason = "no service has claimed it, so each node has its own, or it is on the network";
-        names.into_iter().map(|name| LeftOut { name, reason: reason.to_owned() }).collect()
+        names.into_iter().map(|name| LeftOut::new(name, reason)).collect()
     }
 
     /// The start of a command for this project.
@@ -303,19 +291,18 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
     for name in &deployed {
         let project = Project::new(catalog, name, &[]);
         let standby = project.standby_state();
-        let mut details = Details::default();
         let notice = ProjectNotice {
             name: (*name).to_owned(),
-            problem: details.record(standby.details.of(&standby.problem)),
-            hint: details.record(project.hint().unwrap_or_default()),
-            stopped_by_backup: details.record(project.backup_problem().unwrap_or_default()),
+            problem: standby.problem.clone(),
+            hint: project.hint().unwrap_or_default(),
+            stopped_by_backup: project.backup_problem().unwrap_or_default(),
             revision: project.record.history.revisions.summary(),
-            revision_problem: details.record(project.revision_problem().unwrap_or_default()),
+            revision_problem: project.revision_problem().unwrap_or_default(),
             refusal: project.record.history.revisions.refused.clone(),
-            details,
+            details: Vec::new(),
         };
-        let texts = [&notice.problem, &notice.hint, &notice.stopped_by_backup, &notice.revision];
-        if texts.iter().any(|text| !text.is_empty()) {
+        let problems = [&notice.problem, &notice.hint, &notice.stopped_by_backup];
+        if problems.iter().any(|problem| !problem.is_empty()) || !notice.revision.is_empty() {
             notices.push(notice);
         }
     }
@@ -325,7 +312,7 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
         if let Some(problem) = interrupted::problem_while_down(catalog, name, record) {
             let refusal = record.history.revisions.refused.clone();
             let mut notice = ProjectNotice { name: name.clone(), refusal, ..<_>::default() };
-            notice.problem = notice.details.record(problem);
+            notice.problem = problem;
             notices.push(notice);
         }
     }

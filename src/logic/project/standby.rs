@@ -90,8 +90,7 @@ impl<'a> Project<'a> {
                     }
                     None => "it is excluded, or large and read-only; --include copies it".into(),
                 };
-                let reason = state.details.record(reason);
-                state.left_out.push(LeftOut { name, reason });
+                state.left_out.push(LeftOut::new(name, reason));
             }
         }
         let pending = self
@@ -111,7 +110,7 @@ impl<'a> Project<'a> {
         } else if !missing.is_empty() && (wish.is_some() || !ids.is_empty()) {
             problem = self.explain_missing(&missing);
         }
-        state.problem = state.details.record(problem);
+        state.problem = problem;
         ProjectStandby { ids: ids.into_iter().collect(), ..state }
     }
 

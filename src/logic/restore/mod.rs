@@ -63,7 +63,7 @@ pub(crate) use self::merge::merge;
 use crate::codec;
 use crate::data::{Catalog, copy_problem, local_data};
 use crate::mesh::MeshRecord;
-use crate::restore_state::{hold_reason, latest_restore};
+use crate::restore_state::latest_restore;
 use crate::scheduler::constraint::satisfies_constraints;
 use crate::store::{INTERNAL_REQUEST, Store};
 use crate::volume_record::VolumeRecord;
@@ -285,7 +285,7 @@ pub(crate) fn missing_managers(store: &Store) -> Vec<ManagerAddress> {
 
 /// Whether a service was rebuilt from its tasks, and the user has not updated it since.
 fn is_reconstructed(service: &Service) -> bool {
-    service.spec_version == REPORTED_VERSION && hold_reason(service).is_some()
+    service.spec_version == REPORTED_VERSION && service.hold().is_some()
 }
 
 /// The spec whose secrets, configs and registry credentials a task's node may receive. For a task
@@ -322,7 +322,7 @@ fn data_problems(store: &Store, service: &Service) -> BTreeSet<Problem> {
     };
     // The lost definition of a held service may mount other data than the stored one.
     let claimed = store.volumes().filter(|(_, record)| {
-        hold_reason(service).is_some() && record.claim_of(service.spec.name.as_str()).is_some()
+        service.hold().is_some() && record.claim_of(service.spec.name.as_str()).is_some()
     });
     mounted.chain(claimed.map(|(name, _)| name)).filter_map(problem).collect()
 }
@@ -369,16 +369,16 @@ pub fn status(store: &Store) -> Option<RestoreStatus> {
     };
     for service in store.services() {
         let name = &service.spec.name;
-        if let Some(hold) = hold_reason(service) {
+        if let Some(hold) = service.hold() {
             let reasons =
                 [Problem::new(hold.to_string())].into_iter().chain(warnings(store, service));
-            let reason = status.details.record(Problem::join(reasons, "; "));
-            status.held.push(HeldService { name: name.to_string(), reason });
+            let reason = Problem::join(reasons, "; ");
+            status.held.push(HeldService { name: name.to_string(), reason, details: Vec::new() });
             continue;
         }
         for problem in data_problems(store, service) {
             let problem = problem.prefixed(format!("{name}: ")).about(name);
-            status.waiting.push(status.details.record(problem));
+            status.waiting.push(problem);
         }
     }
     Some(status)

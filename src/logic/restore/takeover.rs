@@ -25,7 +25,7 @@ use skep_model::volume::Claim;
 use super::merge::removed_nodes;
 use super::{ReturningNode, apply, is_left_behind, merge, rebuild, resource_object, to_object};
 use crate::data::{Catalog, Group};
-use crate::restore_state::{hold_reason, latest_restore};
+use crate::restore_state::latest_restore;
 use crate::store::Store;
 use crate::volume_record::VolumeRecord;
 
@@ -114,7 +114,7 @@ fn release_holds(store: &Store, node: NodeId) -> Vec<Object> {
     let copied = store.volumes().filter(|(name, _)| standbys.iter().any(|it| it.can_replace(name)));
     let claims = Vec::from_iter(copied.flat_map(|(_, record)| record.claims.clone()));
     let released = store.services().filter(|service| {
-        hold_reason(service) == Some(Hold::TaskEnded)
+        service.hold() == Some(&Hold::TaskEnded)
             && claims.iter().any(|it| it.node != node && it.service == service.spec.name.as_str())
     });
     let released = released.map(|it| Service { update_status: None, ..Service::clone(it) });

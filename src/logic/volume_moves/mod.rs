@@ -170,7 +170,7 @@ pub fn successors(view: &View, current: &VolumeMove) -> Successors {
         let is_expected = is_on_target(task) || task.node.is_none() || follows(task);
         if task.status.verdict(false) == Verdict::Failed && is_on_target(task) && is_recent(task) {
             let context = format!("service {service} has failed on {}: ", current.to_name);
-            found.error = Some(task.status.error().prefixed(context).about(service));
+            found.error = Some(task.status.err.clone().prefixed(context).about(service));
         } else if (is_expected && task.may_start(&task.status) && !runs) || lacks_successor(task) {
             found.starting = Some(service.to_string());
         }

@@ -239,9 +239,6 @@ impl Failure {
                 printable(reason).prefixed(format!("node {} is not available: ", name(node)))
             }
             Self::Refused(node, _, reason) => {
-                // A node's runtime does not know its name.
-                let option = format!("--to {}", name(node));
-                let reason = reason.map_text(|text| text.replace("--to this node", &option));
                 printable(reason).prefixed(format!("node {}: ", name(node)))
             }
             Self::Interrupted => Problem::new("the transfer was interrupted"),
@@ -251,7 +248,7 @@ impl Failure {
 
 /// A node's message without control characters. One that is too long keeps only its start.
 fn printable(reason: Problem) -> Problem {
-    let reason = reason.map_text(|text| text.replace(char::is_control, ""));
+    let reason = reason.escaped(|text| text.replace(char::is_control, ""));
     let text = reason.to_string();
     match text.char_indices().nth(REASON_CHARS_MAX) {
         Some((end, _)) => Problem::new(&text[..end]),

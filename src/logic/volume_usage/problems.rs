@@ -10,7 +10,6 @@ use skep_model::service::Service;
 use skep_model::volume_move::VolumeMove;
 
 use crate::data::{Catalog, copy_problem, local_data, named_mounts};
-use crate::restore_state::hold_reason;
 use crate::view::View;
 
 /// Why no task may use the claimed copy of a volume on a node, with the remedy.
@@ -81,7 +80,7 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
     // Only its node knows that a bind source is missing.
     let waiting = view.tasks.iter().filter(|it| it.status.awaits_data());
     for task in waiting.filter(|it| it.is_active()) {
-        found.entry(task.service_name.as_str()).or_insert_with(|| vec![task.status.error()]);
+        found.entry(task.service_name.as_str()).or_insert_with(|| vec![task.status.err.clone()]);
     }
     for (service, problem) in split_groups(view) {
         found.entry(service).or_insert_with(|| vec![problem]);
@@ -98,7 +97,7 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
         found.entry(service.spec.name.as_str()).or_default().push(problem);
     }
     for service in &view.services {
-        let (name, Some(reason)) = (service.spec.name.as_str(), hold_reason(service)) else {
+        let (name, Some(reason)) = (service.spec.name.as_str(), service.hold()) else {
             continue;
         };
         found.entry(name).or_default().push(
@@ -116,7 +115,7 @@ pub fn by_service(view: &View) -> BTreeMap<&str, Vec<Problem>> {
 
 /// One line for each problem, with the name of its service.
 #[must_use]
-pub fn lines(view: &View) -> Vec<Problem> {
+pub fn lines(view: &View) -> Vec<(String, Problem)> {
     let mut found = by_service(view);
     let moves = view.volume_moves.iter().filter(|it| it.has_kept_source());
     for (service, problem) in moves.filter_map(|it| of_kept_source(view, it)) {
@@ -125,7 +124,8 @@ pub fn lines(view: &View) -> Vec<Problem> {
     let mut lines = Vec::new();
     for (service, problems) in found {
         for problem in problems {
-            lines.push(problem.prefixed(format!("service {service}: ")).about(service));
+            let line = problem.prefixed(format!("service {service}: ")).about(service);
+            lines.push((service.to_owned(), line));
         }
     }
     lines
@@ -181,7 +181,7 @@ fn of_kept_source<'a>(view: &'a View, ended: &VolumeMove) -> Option<(&'a str, Pr
 /// A claim outlives the mount, and a service may be stopped. A held one may have no task.
 fn needs_data(view: &View, service: &Service, name: &DataName) -> bool {
     let mut tasks = view.tasks.iter().filter(|task| task.service == service.id);
-    hold_reason(service).is_some()
+    service.hold().is_some()
         || tasks.any(|task| {
             task.is_active() && local_data(&service.spec, task).iter().any(|it| it.name == *name)
         })

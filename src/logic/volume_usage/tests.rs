@@ -227,19 +227,15 @@ fn a_bind_pins_its_service_with_a_claim_and_gets_a_warning_without() {
 #[test]
 fn problems_name_held_services_and_unusable_copies() {
     let mut held = fixture::service(2, "held");
-    held.update_status = Some(UpdateStatus {
-        state: UpdateState::Paused,
-        message: "held after a restore: the cause".into(),
-        started: None,
-        completed: None,
-    });
+    held.update_status =
+        Some(skep_model::status::Hold::TwoCopies("the cause".into()).into_status(<_>::default()));
     let mut view = view(vec![service(1, "db", "lost", &[]), held, service(3, "fine", "data", &[])]);
     for (volume, service) in [("lost", "db"), ("lost", "fine"), ("data", "fine")] {
         claim(&mut view, volume, service, PI1);
     }
     view.volumes.get_mut("lost").unwrap().mark_missing(PI1);
     let lines = problems::lines(&view);
-    let [db, held] = &lines[..] else { panic!("{lines:?}") };
+    let [(_, db), (_, held)] = &lines[..] else { panic!("{lines:?}") };
     assert!(db.cause.starts_with("service db: volume \"lost\" is no longer on pi1"), "{db}");
     assert!(
         held.cause.contains("the cause") && held.to_string().contains("update --force held"),
@@ -261,7 +257,10 @@ fn problems_name_a_tmpfs_group_that_its_claims_have_split() {
         claim(&mut view, "web", "web", node);
         let lines = problems::lines(&view);
         assert_eq!(lines.len(), count, "{lines:?}");
-        assert!(lines.iter().all(|it| it.commands().eq(["skep volume move web pi1"])), "{lines:?}");
+        assert!(
+            lines.iter().all(|(_, it)| it.commands().eq(["skep volume move web pi1"])),
+            "{lines:?}"
+        );
     }
 }
 

@@ -10,7 +10,7 @@ use skep_model::cluster::Fence;
 use skep_model::network::Network;
 use skep_model::problem::Problem;
 use skep_model::resource::Generic;
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use skep_model::task::{Task, TaskState};
 
 use super::Worker;
@@ -165,8 +165,7 @@ impl Worker {
                 let err = mismatch.explain_with(&name, host, self.claims.has_standby(&name));
                 task_machine.host = HostState::Partial;
                 task_machine.schedule_retry_within(now, DATA_RETRY_MAX);
-                let state = task_machine.status.state.max(TaskState::Preparing);
-                task_machine.set_err(state, now.wall, Wait::Data { name, mismatch }.message(), err);
+                task_machine.set_blocked(now.wall, Condition::AwaitsData { name, mismatch }, err);
                 task_machine.status.pid = 0;
             }
             Outcome::Failed { err, temporary, starting } => {
@@ -304,19 +303,7 @@ fn record_to_persist(
     };
     let task = writes_record.then(|| state.take_record()).flatten()?;
     let networks = networks_of(&task, networks);
-    Some(Box::new(PersistedTask {
-        networks,
-        chain_index: state.chain_index,
-        fence,
-        task: without_error_fields(task),
-    }))
-}
-
-/// A task record on disk has only the text of its error, so that the previous release can read it.
-/// With the fields, the host would find its record changed at every retry, and write it again.
-fn without_error_fields(mut task: Task) -> Task {
-    task.status.problem = None;
-    task
+    Some(Box::new(PersistedTask { networks, chain_index: state.chain_index, fence, task }))
 }
 
 fn networks_of(task: &Task, networks: &BTreeMap<NetworkId, Arc<Network>>) -> Vec<Network> {
@@ -360,7 +347,7 @@ fn prepare(
     let networks = networks_of(&task, networks);
     Some(Action::Prepare(Box::new(Prepare {
         networks,
-        task: without_error_fields(task.as_ref().clone()),
+        task: task.as_ref().clone(),
         credentials: task_files.credentials(&container.image),
         pid_owner: owners.pid_owner(&task),
         container,

@@ -35,7 +35,7 @@ impl TaskMachine {
         } else {
             Arc::new(Task { desired, ..task.as_ref().clone() })
         };
-        if is_first || complete || adopted || task.status.equals_as_text(&self.status) {
+        if is_first || complete || adopted || task.status == self.status {
             self.reported_status = Some(task.status.clone());
             self.reported_cleaned = false;
         }

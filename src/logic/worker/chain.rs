@@ -372,12 +372,12 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
             state: TaskState::Assigned,
             timestamp: now.wall,
             message: MESSAGE_SUCCESSOR.to_owned(),
-            err: String::new(),
+            err: Default::default(),
             pid: 0,
             exit_code: None,
             // Reuse the dynamically assigned host ports.
             ports: status.ports.clone(),
-            problem: None,
+            condition: None,
             is_final_exit: false,
         },
         ..task.clone()

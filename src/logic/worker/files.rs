@@ -129,10 +129,11 @@ impl FileCache {
              autolock); start or unlock a manager",
             file.kind, file.name
         );
-        if task_machine.status.err != reason {
+        let problem = Problem::new(&reason).about(file.name);
+        if task_machine.status.err != problem {
             // After a reboot the state may already be `running`, and states never go back.
             let state = task_machine.status.state.max(TaskState::Preparing);
-            let problem = Problem::new(&reason).about(file.name);
+
             task_machine.set_state(state, now.wall, "preparing", problem);
             task_machine.status.pid = 0;
             out.push(Output::Waiting { task: task_machine.task.id, reason });

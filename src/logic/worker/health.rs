@@ -33,6 +33,7 @@ use std::sync::Arc;
 use skep_base::id::TaskId;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::service;
+use skep_model::status::Condition;
 use skep_model::task::TaskState;
 
 use super::Worker;
@@ -309,12 +310,12 @@ impl TaskMachine {
     fn report_health(&mut self) {
         let Some(health) = &self.health else { return };
         if self.is_unhealthy() && !self.status.is_unhealthy() {
-            self.status.mark_unhealthy();
+            self.status.set_condition(Condition::Unhealthy);
             self.port_err = std::mem::take(&mut self.status.err);
-            self.status.set_error(health.last_failure.as_str().into());
+            self.status.err = health.last_failure.as_str().into();
         } else if health.is_healthy() && self.status.is_unhealthy() {
-            "started".clone_into(&mut self.status.message);
-            self.status.set_error(std::mem::take(&mut self.port_err).into());
+            self.status.set_message("started");
+            self.status.err = std::mem::take(&mut self.port_err);
         }
     }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use skep_base::id::TaskId;
 use skep_base::time::{Now, Wall};
 use skep_model::problem::Problem;
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use skep_model::task::{Task, TaskState};
 
 use super::Worker;
@@ -110,8 +110,7 @@ impl Worker {
                     .mention("", format!("skep start {name}"))
                     .advise(" starts it");
                 let exit = state.status.exit_code.map(|_| state.status.timestamp);
-                let current = state.status.state.max(TaskState::Preparing);
-                state.set_err(current, exit.unwrap_or(now.wall), Wait::LocalStart.message(), err);
+                state.set_blocked(exit.unwrap_or(now.wall), Condition::StoppedLocally, err);
                 if state.status.state >= TaskState::Starting {
                     state.status.exit_code.get_or_insert(ContainerExit::UNKNOWN_CODE);
                 }

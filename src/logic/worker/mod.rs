@@ -400,16 +400,16 @@ impl Worker {
                 |number: u16| state.dynamic_ports.iter().any(|(_, taken)| *taken == number);
             match refused_port {
                 None if state.host == HostState::Running && !awaiting_health => {
-                    state.status.set_error(Problem::default());
+                    state.status.err = Problem::default();
                 }
-                None => state.port_err.clear(),
+                None => state.port_err = Problem::default(),
                 Some(port) if state.host == HostState::Running && !awaiting_health => {
-                    state.status.set_error(routes::bind_error(port).into());
+                    state.status.err = routes::bind_error(port).into();
                 }
                 // The container may already be running, or the proxy is only slow. Report the error
                 // when the task becomes `Running`.
                 Some(port) if is_starting || port.is_temporary => {
-                    state.port_err = routes::bind_error(port)
+                    state.port_err = routes::bind_error(port).into()
                 }
                 Some(port)
                     if is_dynamic(port.key.port)
@@ -527,10 +527,7 @@ impl Worker {
             // Clients take `starting` to mean that the container runs.
             let is_early = state.status.state == TaskState::Starting
                 && state.current_action == Some(ActionKind::Start);
-            let is_reported = state
-                .reported_status
-                .as_ref()
-                .is_some_and(|reported| reported.equals_as_text(&state.status));
+            let is_reported = state.reported_status.as_ref() == Some(&state.status);
             if !is_early && !is_reported {
                 state.reported_status = Some(state.status.clone());
                 self.report.statuses.push((*id, state.status.clone()));

@@ -203,7 +203,7 @@ impl Routes {
         let unbindable = if is_starting { self.unbindable_port(state) } else { None };
         let Some(PublishedPort { key, interface, .. }) = unbindable else {
             if state.awaiting_interface_since.take().is_some() {
-                state.status.set_error(Problem::default());
+                state.status.err = Problem::default();
             }
             return;
         };
@@ -216,7 +216,7 @@ impl Routes {
         let may_appear = state.rebooted || self.interfaces.contains_key(&interface);
         let since = *state.awaiting_interface_since.get_or_insert(now.mono);
         if may_appear && now.mono < since + INTERFACE_TIMEOUT {
-            state.status.set_error(err);
+            state.status.err = err;
         } else {
             state.set_state(TaskState::Rejected, now.wall, "preparing", err);
         }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::problem::Problem;
 use skep_model::service::OnDisconnect;
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use skep_model::task::{Address, Task, TaskState, TaskStatus};
 
 use super::health::{Health, HealthCheck};
@@ -191,7 +191,7 @@ pub(super) struct TaskMachine {
     /// Dynamically assigned host-mode port numbers, by index in `task.ports`.
     pub(super) dynamic_ports: Vec<(usize, u16)>,
     /// Why a port was refused while the task was starting or unhealthy.
-    pub(super) port_err: String,
+    pub(super) port_err: Problem,
     /// How many dynamically assigned port numbers were refused.
     pub(super) dynamic_port_attempts: u32,
     /// The host rebooted, so a stopped container restarts under the same task id.
@@ -240,7 +240,7 @@ impl TaskMachine {
             awaiting_interface_since: None,
             dynamic_ports: Vec::new(),
             dynamic_port_attempts: 0,
-            port_err: String::new(),
+            port_err: Problem::default(),
             rebooted: false,
             exited_by_reboot: false,
             check: None,
@@ -476,8 +476,8 @@ impl TaskMachine {
         }
         self.status.state = state;
         self.status.timestamp = at;
-        message.clone_into(&mut self.status.message);
-        self.status.set_error(err);
+        self.status.set_message(message);
+        self.status.err = err;
         if state.is_terminal() {
             self.status.pid = 0;
             self.has_uncounted_restart =
@@ -488,15 +488,25 @@ impl TaskMachine {
 
     /// Sets the reason for a retry, unless it is unchanged.
     pub(super) fn set_err(&mut self, state: TaskState, at: Wall, message: &str, err: Problem) {
-        if self.status.state < state || self.status.err != err.to_string() {
+        if self.status.state < state || self.status.err != err {
             self.set_state(state, at, message, err);
         }
     }
 
-    /// Sets the status message after which managers request the progress of the pull.
+    /// Sets the condition that keeps the task from starting, unless it is unchanged.
+    pub(super) fn set_blocked(&mut self, at: Wall, condition: Condition, err: Problem) {
+        let state = self.status.state.max(TaskState::Preparing);
+        let is_changed =
+            self.status.condition.as_ref() != Some(&condition) || self.status.err != err;
+        if is_changed && self.set_state(state, at, condition.message(), err) {
+            self.status.condition = Some(condition);
+        }
+    }
+
+    /// Sets the condition after which managers request the progress of the pull.
     pub(super) fn on_pulling(&mut self) {
         if self.status.state == TaskState::Preparing {
-            Wait::Image.message().clone_into(&mut self.status.message);
+            self.status.set_condition(Condition::AwaitsImage);
         }
     }
 
@@ -515,7 +525,7 @@ impl TaskMachine {
     pub(super) fn mark_running(&mut self, now: Now) {
         let is_restart = self.status.state == TaskState::Running || self.exited_by_reboot;
         let message = if is_restart && self.rebooted { MESSAGE_RESTARTED } else { "started" };
-        let err = Problem::new(std::mem::take(&mut self.port_err));
+        let err = std::mem::take(&mut self.port_err);
         if self.set_state(TaskState::Running, now.wall, message, err) {
             self.status.pid = self.pid;
             self.status.ports = self.host_ports();
@@ -568,7 +578,7 @@ impl TaskMachine {
             let mut err = self.stop_err();
             // The failed health check may be the only record of why an update was rolled back.
             if err.is_empty() && self.status.is_unhealthy() {
-                err.clone_from(&self.status.err);
+                err = self.status.err.to_string();
             }
             (TaskState::Shutdown, "shutdown", err)
         } else if exit.shim_lost {

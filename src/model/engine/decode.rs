@@ -32,6 +32,7 @@ pub fn read<'de, D: Deserializer<'de>>(value: &mut dyn Reflect, from: D) -> Resu
         Shape::Map => from.deserialize_map(MapVisitor(value))?,
         Shape::Struct(name, fields) => {
             from.deserialize_struct(name, &[], StructVisitor(value, name, Fields::new(fields)))?;
+            value.finish();
         }
     }
     Ok(())

@@ -5,7 +5,7 @@ use super::engine;
 use super::service::ServiceSpec;
 use super::volume::BindClaim;
 use crate::data_name::DataName;
-use crate::problem::Details;
+use crate::problem::Problem;
 
 engine! {
     DeployRequest {
@@ -68,14 +68,14 @@ engine! {
             /// The volumes and host paths in which it can change data. Absent up to release 0.8.0.
             written_data: Option<Vec<DataName>>,
             /// Says where it runs.
-            note: String,
+            note: Problem,
             /// Why the deploy must not go ahead.
-            errors: Vec<String>,
-            warnings: Vec<String>,
+            errors: Vec<Problem>,
+            warnings: Vec<Problem>,
             /// The error is about files in the project's folder that the service does not use, or
             /// that conflict with its own.
             has_unused_files: bool,
-            details: Details,
         }
+        problems { note, errors, warnings }
     }
 }

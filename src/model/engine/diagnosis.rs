@@ -1,7 +1,7 @@
 //! The responses of `/skep/warnings` and `/skep/check`, which Docker does not have.
 
 use super::engine;
-use crate::problem::{Details, Problem};
+use crate::problem::Problem;
 
 /// [`Warning::kind`]: the node cannot open a published port.
 pub const KIND_PORT: &str = "port";
@@ -56,17 +56,17 @@ engine! {
         always {
             kind: String,
             /// The cause and the remedy.
-            text: String,
+            text: Problem,
         }
         omit {
             /// The refused port, such as `80/tcp`.
             port: String,
-            /// Why the port is refused. Its problem in `details` has the remedy apart from the cause.
-            reason: String,
+            /// Why the port is refused.
+            reason: Problem,
             /// The name of the service with the kill switch, or with the data.
             service: String,
-            details: Details,
         }
+        problems { text, reason }
     }
 
     /// `GET /skep/check`: the cluster as one manager knows it. Needs no quorum.
@@ -74,15 +74,17 @@ engine! {
         always { has_quorum: bool, feature_level: u32, members: Vec<Member> }
         omit {
             /// Why services are held or cannot use their data, with the remedies.
-            service_warnings: Vec<String>,
+            service_warnings: Vec<Problem>,
+            /// The name of the service that each of these is about.
+            warned_services: Vec<String>,
             /// A new machine replaces a manager that is down.
             replaces_managers: bool,
             /// Why the cluster lacks a manager that it keeps, or still has a replaced one.
-            manager_warnings: Vec<String>,
+            manager_warnings: Vec<Problem>,
             standbys: Vec<super::standby::Standby>,
             projects: Vec<super::project::ProjectNotice>,
-            details: Details,
         }
+        problems { service_warnings, manager_warnings }
     }
 
     /// A node of the cluster.
@@ -158,8 +160,6 @@ pub const TUNNEL: &str = "tunnel";
 impl Warning {
     #[must_use]
     pub fn new(kind: &str, problem: impl Into<Problem>) -> Self {
-        let mut details = Details::default();
-        let text = details.record(problem.into());
-        Self { kind: kind.to_owned(), text, details, ..Self::default() }
+        Self { kind: kind.to_owned(), text: problem.into(), ..Self::default() }
     }
 }

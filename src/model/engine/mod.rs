@@ -10,6 +10,7 @@ pub mod container_spec;
 pub mod decode;
 pub mod deploy;
 pub mod deployment;
+pub mod details;
 pub mod diagnosis;
 pub mod disk_usage;
 pub mod event;
@@ -40,7 +41,7 @@ use std::collections::BTreeMap;
 
 use serde::Serializer;
 
-use crate::problem::Details;
+use crate::problem::Problem;
 
 /// `Labels` and every other string map, in the order Docker prints them.
 pub type Labels = BTreeMap<String, String>;
@@ -48,7 +49,8 @@ pub type Labels = BTreeMap<String, String>;
 /// Declares structs of the API. The fields of `always` are written even when they are empty, those
 /// of `omit` only when they are not; a name after `=` is used instead of the field's own in
 /// PascalCase. The order is the one in which Docker writes them. `as time`, `as span` or `as bytes`
-/// makes `--format` print a field as Go prints a time, a duration or bytes.
+/// makes `--format` print a field as Go prints a time, a duration or bytes. `problems` lists
+/// the fields whose [`details`] are sent.
 macro_rules! engine {
     ($(
         $(#[$meta:meta])*
@@ -64,11 +66,13 @@ macro_rules! engine {
                     $($(#[$om:meta])* $o:ident : $ot:ty $(as $og:ident)? $(= $oj:literal)?),* $(,)?
                 })?
             )*
+            $(problems $problems:tt)?
         }
     )*) => { $(
         $(#[$meta])*
         #[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
         #[serde(rename_all = "PascalCase")]
+        $(#[doc = concat!("\nIt sends the details of `", stringify!($problems), "`.")] #[serde(remote = "Self")])?
         #[allow(missing_docs, reason = "the fields are those of the Docker Engine API")]
         pub struct $name {
             $($(
@@ -94,12 +98,17 @@ macro_rules! engine {
                     pub $o: $ot,
                 )*)?
             )*
+            $(
+                #[doc = concat!("Carries the fields of `", stringify!($problems), "` in transit.")]
+                #[serde(skip_serializing_if = "Vec::is_empty")]
+                pub details: $crate::engine::details::Details,
+            )?
         }
 
         $crate::json_keys!($name {
             $($($f $(: $fj)? $(as $fg)?,)*)?
             $($($a $(: $aj)? $(as $ag)?,)* $($($o $(: $oj)? $(as $og)?,)*)?)*
-        });
+        } $(problems $problems)?);
     )* };
 }
 pub(crate) use engine;
@@ -116,7 +125,10 @@ fn short<S: Serializer>(number: &f64, serializer: S) -> Result<S::Ok, S::Error> 
 }
 
 /// Serializes an empty list as Go does a nil slice.
-fn null_if_empty<S: Serializer>(items: &[String], serializer: S) -> Result<S::Ok, S::Error> {
+fn null_if_empty<T: serde::Serialize, S: Serializer>(
+    items: &[T],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     if items.is_empty() { serializer.serialize_none() } else { serializer.collect_seq(items) }
 }
 
@@ -133,20 +145,21 @@ engine! {
 
     /// The body of every error response.
     ErrorBody {
-        always { message: String = "message" }
-        omit { details: Details }
+        always { message: Problem = "message" }
+        problems { message }
     }
 
     /// The response to a create request.
     Created {
         always { id: String = "ID" }
-        omit { warnings: Vec<String>, details: Details }
+        omit { warnings: Vec<Problem> }
+        problems { warnings }
     }
 
     /// The response to a change of a node or the swarm, if it has warnings. Docker sends no body.
     Warnings {
-        always { warnings: Vec<String> }
-        omit { details: Details }
+        always { warnings: Vec<Problem> }
+        problems { warnings }
     }
 
     /// A log, volume or network driver and its options.
@@ -156,6 +169,13 @@ engine! {
 
     /// An object without fields, where only its presence matters.
     Empty {}
+}
+
+impl Warnings {
+    #[must_use]
+    pub fn new(warnings: Vec<Problem>) -> Self {
+        Self { warnings, ..Self::default() }
+    }
 }
 
 #[cfg(test)]

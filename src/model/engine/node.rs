@@ -57,7 +57,12 @@ engine! {
     /// A node's state and address.
     NodeStatus {
         always { state: NodeState }
-        omit { message: String, addr: String }
+        omit {
+            message: String,
+            addr: String,
+            /// The managers cannot connect to the node. Docker does not have this field.
+            outbound_only: bool,
+        }
     }
 
     /// A manager's Raft status.

@@ -3,7 +3,7 @@
 use super::engine;
 use super::project_backup::SavedService;
 use crate::data_name::DataName;
-use crate::problem::Details;
+use crate::problem::Problem;
 use crate::revision::{Refusal, Revisions, RevisionsSwap};
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
@@ -125,7 +125,7 @@ engine! {
             /// With `to`: the single replicas without data that may run there.
             followers: Vec<String>,
             /// With `to`: why the move cannot begin.
-            move_problems: Vec<String>,
+            move_problems: Vec<Problem>,
             standby: ProjectStandby,
             /// The last one has the current files.
             folders: Vec<ProjectFolder>,
@@ -136,8 +136,8 @@ engine! {
             /// `compose restore` has brought the project's data to this cluster.
             is_restored: bool,
             revisions: Option<Revisions>,
-            details: Details,
         }
+        problems { move_problems }
     }
 
     /// Data that moves as one.
@@ -155,15 +155,16 @@ engine! {
             with_options: Vec<DataName>,
             services: Vec<String>,
             /// Why it has to stay on its node.
-            obstacle: String,
+            obstacle: Problem,
             /// Why its data cannot be read now.
-            problem: String,
-            details: Details,
+            problem: Problem,
         }
+        problems { obstacle, problem }
     }
 
     LeftOut {
-        always { name: DataName, reason: String }
+        always { name: DataName, reason: Problem }
+        problems { reason }
     }
 
     ProjectStandby {
@@ -176,9 +177,9 @@ engine! {
             covered: Vec<DataName>,
             left_out: Vec<LeftOut>,
             /// Why the project is only partly protected, with the remedy.
-            problem: String,
-            details: Details,
+            problem: Problem,
         }
+        problems { problem }
     }
 
     ProjectFolder {
@@ -217,17 +218,24 @@ engine! {
     ProjectNotice {
         omit {
             name: String,
-            problem: String,
-            hint: String,
+            problem: Problem,
+            hint: Problem,
             /// A problem, unless a backup of the project is still running.
-            stopped_by_backup: String,
+            stopped_by_backup: Problem,
             /// As in `compose ls`.
             revision: String,
             /// A revision has failed, or the first one does not work yet.
-            revision_problem: String,
+            revision_problem: Problem,
             refusal: Option<Refusal>,
-            details: Details,
         }
+        problems { problem, hint, stopped_by_backup, revision_problem }
+    }
+}
+
+impl LeftOut {
+    #[must_use]
+    pub fn new(name: DataName, reason: impl Into<Problem>) -> Self {
+        Self { name, reason: reason.into(), details: Vec::new() }
     }
 }
 

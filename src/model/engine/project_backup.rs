@@ -212,7 +212,7 @@ mod tests {
                 ..SavedData::default()
             }],
             images: vec![archive(&image, "1-shop-web-latest.tar")],
-            left_out: vec![LeftOut { name: "shop_cache".into(), reason: "it is excluded".into() }],
+            left_out: vec![LeftOut::new("shop_cache".into(), "it is excluded")],
             ..Manifest::default()
         }
     }

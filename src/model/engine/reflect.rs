@@ -14,6 +14,9 @@ pub trait Reflect {
     fn child(&mut self, _index: usize, _key: &str) -> Option<&mut dyn Reflect> {
         None
     }
+
+    /// The decoder calls this once it has read all fields of a struct.
+    fn finish(&mut self) {}
 }
 
 /// An enum that the API shows by the names of its variants.
@@ -146,7 +149,8 @@ impl<T: Reflect + Default> Reflect for BTreeMap<String, T> {
 macro_rules! json_keys {
     (@key $field:ident) => { stringify!($field) };
     (@key $field:ident $key:literal) => { concat!("=", $key) };
-    (@reflect $name:ident { $($field:ident $(: $key:literal)? $(as $go:ident)?),* $(,)? }) => {
+    (@reflect $name:ident { $($field:ident $(: $key:literal)? $(as $go:ident)?),* $(,)? }
+        $(finish $finish:ident)?) => {
         const _: () = {
             use $crate::engine::reflect::{Reflect, Shape};
 
@@ -168,11 +172,19 @@ macro_rules! json_keys {
                     )*
                     None
                 }
+
+                $(fn finish(&mut self) {
+                    self.$finish();
+                })?
             }
         };
     };
-    ($name:ident { $($fields:tt)* }) => {
-        $crate::json_keys!(@reflect $name { $($fields)* });
+    ($name:ident { $($fields:tt)* } problems $problems:tt) => {
+        $crate::json_keys!($name { $($fields)* details } finish attach_details);
+        $crate::engine::details::with_details!($name $problems);
+    };
+    ($name:ident { $($fields:tt)* } $(finish $finish:ident)?) => {
+        $crate::json_keys!(@reflect $name { $($fields)* } $(finish $finish)?);
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D>(from: D) -> ::std::result::Result<Self, D::Error>

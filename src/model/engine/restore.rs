@@ -2,7 +2,7 @@
 
 use super::engine;
 use crate::data_name::DataName;
-use crate::problem::Details;
+use crate::problem::Problem;
 
 /// A response header of `GET /skep/backup`. It is present if no quorum confirmed the state.
 pub const UNCONFIRMED_HEADER: &str = "X-Skep-Unconfirmed";
@@ -24,9 +24,9 @@ engine! {
         }
         omit {
             /// The services that are not held but wait for their data, with the remedies.
-            waiting: Vec<String>,
-            details: Details,
+            waiting: Vec<Problem>,
         }
+        problems { waiting }
     }
 
     /// A node that has not reconnected since the restore.
@@ -43,7 +43,8 @@ engine! {
 
     /// A service whose tasks are not replaced until the user updates it.
     HeldService {
-        always { name: String, reason: String }
+        always { name: String, reason: Problem }
+        problems { reason }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::deployment::Deployment;
 use super::task::{NetworkAttachmentConfig, TaskSpec};
 use super::{Empty, Labels, Version, engine};
-use crate::problem::Details;
+use crate::problem::Problem;
 use crate::service::UpdateState;
 
 engine! {
@@ -24,9 +24,9 @@ engine! {
             service_status: Option<ServiceStatus>,
             job_status: Option<JobStatus>,
             /// Why the service is held or cannot use its data. Docker does not have this field.
-            warnings: Vec<String>,
-            details: Details,
+            warnings: Vec<Problem>,
         }
+        problems { warnings }
     }
 
     /// The user-defined settings of a service.
@@ -127,6 +127,11 @@ engine! {
             started_at: Option<String> as time,
             completed_at: Option<String> as time,
             message: String,
+            /// A restore holds the service. Docker does not have this field.
+            held: bool,
+            /// The task whose failure paused the update or rolled it back. Docker does not have this
+            /// field.
+            failed_task_id: Option<String> = "FailedTaskID",
         }
     }
 
@@ -162,25 +167,25 @@ engine! {
             spec: ServiceSpec,
             /// The IDs of the nodes that satisfy its constraints.
             nodes: Vec<String>,
-            warnings: Vec<String>,
+            warnings: Vec<Problem>,
         }
         omit {
             /// Its container, independent of how it was written.
             normalised_container: Option<super::container_spec::ContainerSpec>,
-            details: Details,
             /// The paths that its image declares as `VOLUME` and that nodes will keep. Only for
             /// a new service, or a changed image or mount.
             image_volumes: Vec<String>,
         }
+        problems { warnings }
     }
 
     /// The response to a service update.
     ServiceUpdateResponse {
         always {
             #[serde(serialize_with = "super::null_if_empty")]
-            warnings: Vec<String>,
+            warnings: Vec<Problem>,
         }
-        omit { details: Details }
+        problems { warnings }
     }
 }
 

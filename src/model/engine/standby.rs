@@ -5,7 +5,7 @@ use skep_base::time::Span;
 use super::engine;
 use super::state::StandbyState;
 use crate::data_name::DataName;
-use crate::problem::Details;
+use crate::problem::Problem;
 use crate::standby::{FailureKind, Settings};
 
 engine! {
@@ -46,13 +46,13 @@ engine! {
             stop_after: Option<u64>,
             kill_after: Option<u64>,
             /// Why the requested automatic failover cannot work on this cluster's nodes.
-            failover_obstacle: String,
+            failover_obstacle: Problem,
             /// What keeps the copy from being current or usable.
-            problem: String,
+            problem: Problem,
             /// An older leader sends neither kind, so use the methods of the same names.
             problem_kind: Option<FailureKind>,
             /// Why the standby's node could not put the copy in its place. It is part of the problem.
-            destination_problem: String,
+            destination_problem: Problem,
             /// The standby is Behind only because its node lacks an image, which the problem names.
             lacks_only_image: bool,
             /// How the last round found the changes within files: `hint` or `scan`.
@@ -64,12 +64,12 @@ engine! {
             /// What needs attention although the copy is usable.
             notices: Vec<String>,
             /// Why the last promotion or restore failed.
-            error: String,
+            error: Problem,
             error_kind: Option<FailureKind>,
             /// The values of the label `skep.update.point-request` that the leader has handled.
             point_requests: String,
-            details: Details,
         }
+        problems { failover_obstacle, problem, destination_problem, error }
     }
 
     StandbyRound {
@@ -180,12 +180,12 @@ impl Standby {
 
     #[must_use]
     pub fn problem_kind(&self) -> FailureKind {
-        FailureKind::decode(self.problem_kind, &self.problem)
+        self.problem_kind.unwrap_or_default()
     }
 
     #[must_use]
     pub fn error_kind(&self) -> FailureKind {
-        FailureKind::decode(self.error_kind, &self.error)
+        self.error_kind.unwrap_or_default()
     }
 
     /// Whether it keeps this volume or bind source.

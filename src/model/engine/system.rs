@@ -6,7 +6,7 @@ use super::state::Membership;
 use super::swarm::Swarm;
 use super::task::GenericResource;
 use super::{Labels, engine};
-use crate::problem::Details;
+use crate::problem::Problem;
 
 engine! {
     /// `GET /version`.
@@ -141,7 +141,7 @@ engine! {
             node_addr: String,
             local_node_state: Membership,
             control_available: bool,
-            error: String,
+            error: Problem,
             remote_managers: Vec<Peer>,
         }
         omit {
@@ -151,8 +151,8 @@ engine! {
             warnings: Vec<String>,
             /// skep's extension: the node that holds the floating IP.
             floating_ip_holder: String = "FloatingIPHolder",
-            details: Details,
         }
+        problems { error }
     }
 
     /// The response to `POST /auth`.

@@ -6,7 +6,8 @@ use super::container_spec::ContainerSpec;
 use super::network::Network;
 use super::service::PortConfig;
 use super::{Driver, Labels, Version, engine};
-use crate::problem::Details;
+use crate::problem::Problem;
+use crate::status::ConditionKind;
 use crate::task::TaskState;
 
 /// With this request header, the lists of services, tasks and nodes, and their logs, show only what the
@@ -50,15 +51,17 @@ engine! {
     /// A task's last reported status.
     TaskStatus {
         always { timestamp: String, state: TaskState }
-        omit { message: String, err: String, container_status: Option<ContainerStatus> }
+        omit { message: String, err: Problem, container_status: Option<ContainerStatus> }
         always { port_status: PortStatus }
         omit {
             /// The pull that the task waits for. Docker does not have this field.
             pull: Option<PullStatus>,
             /// The task runs although its health check fails. Docker does not have this field.
             unhealthy: bool,
-            details: Details,
+            /// What the state does not say. Docker does not have this field.
+            condition: ConditionKind,
         }
+        problems { err }
     }
 
     /// The progress of an image pull. `GET /skep/pulls` maps image names to these.

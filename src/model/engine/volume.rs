@@ -7,7 +7,7 @@ use super::state::CopyNodeState;
 use super::{Labels, engine};
 use crate::data_name::DataName;
 use crate::edits::Edits;
-use crate::problem::Details;
+use crate::problem::Problem;
 use crate::volume::NodeVolume;
 use crate::volume_copy::Stamp;
 use crate::volume_move::Phase;
@@ -81,9 +81,9 @@ engine! {
             /// The path that the volume keeps because an image declares it as `VOLUME`.
             image_path: String,
             /// Why no task may use this claimed copy, with the remedy.
-            problem: String,
-            details: Details,
+            problem: Problem,
         }
+        problems { problem }
     }
 
     /// `GET /skep/data`: what one node has at a host path or in a volume.
@@ -217,14 +217,14 @@ engine! {
         omit {
             bytes_done: u64,
             bytes_total: u64,
-            waiting: String,
-            error: String,
+            waiting: Problem,
+            error: Problem,
             /// A service whose task does not run on the target yet.
             starting: String,
             /// Why a task was rejected or has failed on the target.
-            task_error: String,
-            details: Details,
+            task_error: Problem,
         }
+        problems { waiting, error, task_error }
     }
 
     /// `GET /skep/volume-moves`, oldest first. `LeaderID` is empty on the leader itself.
@@ -235,8 +235,9 @@ engine! {
 
     /// `GET /skep/volumes`.
     ClusterVolumeList {
-        always { volumes: Vec<ClusterVolume>, warnings: Vec<String> }
-        omit { binds: Vec<ClusterVolume>, standbys: Vec<Standby>, details: Details }
+        always { volumes: Vec<ClusterVolume>, warnings: Vec<Problem> }
+        omit { binds: Vec<ClusterVolume>, standbys: Vec<Standby> }
+        problems { warnings }
     }
 
     /// The body of `POST /volumes/create`.

@@ -11,16 +11,21 @@ use serde::Serializer;
 use skep_base::encoding::schema::{self, Target};
 
 use super::labels::{self, Checksum, Hooks, Present};
+use super::messages::{HELD, HOLDS};
 use super::{TYPED_STATE_LEVEL, Upgrade};
 use crate::deployment::{DataPlan, Deployment};
 use crate::label::{self, Label, Value};
 use crate::payload::Annotations;
+use crate::problem::Problem;
 use crate::project_record::RemovedService;
-use crate::service::{ContainerSpec, Labels, ServiceSpec};
-use crate::task::Task;
+use crate::service::{ContainerSpec, Labels, ServiceSpec, UpdateStatus};
+use crate::task::{Task, TaskStatus};
 
 /// The inverse of [`Upgrade`].
 pub(super) trait Downgrade: Upgrade + Clone + PartialEq {
+    /// The value is written for level 13 even if it then reads back differently.
+    const MAY_LOSE_DETAIL: bool = false;
+
     /// Moves the content of the fields of level 14 to where level 13 has it.
     fn downgrade(&mut self);
 }
@@ -43,8 +48,16 @@ pub(super) fn serialize<T: Downgrade, S: Serializer>(
     let mut read_back = old_form.clone();
     read_back.upgrade();
     let reads_fields = reader_level >= TYPED_STATE_LEVEL;
-    if read_back != *value || (reads_fields && old_form != *value) {
+    let is_exact = read_back == *value;
+    let needs_fields = if reads_fields {
+        old_form != *value || !is_exact
+    } else {
+        !is_exact && !T::MAY_LOSE_DETAIL
+    };
+    if needs_fields {
         schema::require(TYPED_STATE_LEVEL);
+    } else if !is_exact {
+        schema::mark_lossy();
     }
     write(&old_form, serializer)
 }
@@ -81,6 +94,33 @@ impl Downgrade for Annotations {
     fn downgrade(&mut self) {
         put_text(&mut self.labels, &labels::VERSION_OF, &take(&mut self.version_of));
     }
+}
+
+impl Downgrade for UpdateStatus {
+    fn downgrade(&mut self) {
+        // The message already names the task.
+        self.failed_task = None;
+        if let Some(hold) = self.hold.take() {
+            let known = HOLDS.into_iter().find(|(known, _)| *known == hold);
+            let text = known.map_or_else(|| hold.to_string(), |(_, text)| text.to_owned());
+            self.message = format!("{HELD}{text}");
+        }
+    }
+}
+
+impl Downgrade for TaskStatus {
+    /// An error that the leader has truncated may no longer name the data for which the task waits.
+    const MAY_LOSE_DETAIL: bool = true;
+
+    /// The message and the error of each condition are still those of release 0.10.0.
+    fn downgrade(&mut self) {
+        self.condition = None;
+    }
+}
+
+/// Level 13 has the text of a problem too, and uses the fields only if they give that text.
+pub(super) fn text_beside_fields(problem: &Problem) -> String {
+    if schema::current_level() < TYPED_STATE_LEVEL { problem.to_string() } else { String::new() }
 }
 
 fn downgrade_container(container: &mut ContainerSpec, service_labels: &mut Labels) {

@@ -7,20 +7,25 @@
 //! | File | Job |
 //! |---|---|
 //! | `labels` | Moves state from the labels of levels up to 13 into fields |
+//! | `messages` | Reads holds, conditions and kinds of failures from their messages |
+//! | `problems` | The layouts that have an error both as text and as fields |
 //! | `level_13` | Writes those forms again, while release 0.10.0 may have to read them |
 
 mod labels;
 mod level_13;
+mod messages;
+mod problems;
 #[cfg(test)]
 mod tests;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_base::encoding::schema;
 
+pub(crate) use self::messages::upgrade_standby;
 use crate::payload::Annotations;
 use crate::project_record::RemovedService;
-use crate::service::ServiceSpec;
-use crate::task::Task;
+use crate::service::{ServiceSpec, UpdateStatus};
+use crate::task::{Task, TaskStatus};
 
 /// The feature level from which state is stored in fields instead of labels and messages.
 pub const TYPED_STATE_LEVEL: u32 = 14;
@@ -53,4 +58,4 @@ macro_rules! migrated {
     )* };
 }
 
-migrated!(ServiceSpec, Task, RemovedService, Annotations);
+migrated!(ServiceSpec, Task, RemovedService, Annotations, UpdateStatus, TaskStatus);

@@ -1,10 +1,10 @@
-//! Compares the fields with the labels that releases up to 0.10.0 store.
+//! Compares the fields with the labels and messages that releases up to 0.10.0 store.
 
 use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
 use skep_base::encoding::FEATURE_LEVEL;
-use skep_base::time::Span;
+use skep_base::time::{Span, Wall};
 
 use super::level_13::Downgrade;
 use super::*;
@@ -12,7 +12,11 @@ use crate::deployment::RestoredTag;
 use crate::fixture;
 use crate::kind::ServiceKind;
 use crate::lease::StandbyLease;
-use crate::service::Labels;
+use crate::problem::Problem;
+use crate::service::{Labels, UpdateState};
+use crate::status::{Condition, Hold};
+use crate::task::TaskState;
+use crate::volume_copy::Mismatch;
 
 const COMPOSE: &str = "com.docker.compose.project=shop com.docker.compose.service=web";
 
@@ -162,4 +166,114 @@ fn a_label_of_the_user_never_becomes_state() {
         assert_eq!(encoded.level, TYPED_STATE_LEVEL, "{:?}", spec.labels);
         assert_eq!(schema::decode(&encoded.bytes, encoded.level), Some(spec));
     }
+}
+
+#[test]
+fn the_message_of_a_paused_update_becomes_a_hold_or_a_failed_task() {
+    let paused = |message: &str| UpdateStatus {
+        state: UpdateState::Paused,
+        started: Some(Wall(0)),
+        message: message.to_owned(),
+        ..UpdateStatus::default()
+    };
+    for (text, hold) in [
+        ("its tasks are newer than the definition that the managers have", Hold::Changed),
+        ("the managers have lost its definition, and rebuilt it from its tasks", Hold::Rebuilt),
+        ("it runs on a node that the managers have as drained", Hold::OnDrainedNode),
+        (
+            "its task with local data has ended, so the data may be newer than its definition",
+            Hold::TaskEnded,
+        ),
+        ("its newer task with local data could not be kept", Hold::TaskNotKept),
+        ("a copy of task data", Hold::TwoCopies("a copy of task data".to_owned())),
+    ] {
+        assert_forms(&paused(&format!("held after a restore: {text}")), &hold.into_status(Wall(0)));
+    }
+    let mut early =
+        paused("held after a restore: its task with a volume was stopped after the backup");
+    early.upgrade();
+    assert_eq!(early, Hold::TaskEnded.into_status(Wall(0)));
+
+    let task = fixture::task().id;
+    let failed = paused(&format!("update paused due to failure of task {task}; no rollback"));
+    assert_forms(&failed, &UpdateStatus { failed_task: Some(task), ..failed.clone() });
+}
+
+fn running(message: &str, err: Problem) -> TaskStatus {
+    let message = message.to_owned();
+    TaskStatus { state: TaskState::Running, message, err, ..fixture::task().status }
+}
+
+#[test]
+fn the_message_of_a_task_becomes_its_condition() {
+    let data = |name: &str, mismatch| Condition::AwaitsData { name: name.into(), mismatch };
+    let waiting = "waiting for its data";
+    for (message, err, condition) in [
+        ("pulling the image", "", Condition::AwaitsImage),
+        ("stopped on its node", "stopped on pi2", Condition::StoppedLocally),
+        ("unhealthy", "exit 1", Condition::Unhealthy),
+        (
+            "task rejected by constraint enforcer",
+            "assigned node no longer meets constraints",
+            Condition::Unfit,
+        ),
+        (
+            waiting,
+            "bind source \"/a\" is no longer on pi2: bring it",
+            data("/a", Mismatch::Missing),
+        ),
+        (
+            waiting,
+            "\"db\" has a standby that may have taken over",
+            data("db", Mismatch::Unconfirmed),
+        ),
+        (waiting, "volume \"db\" on pi2 is not the copy", data("db", Mismatch::Outdated)),
+        (waiting, "bind source \"/trunc", data("", Mismatch::Outdated)),
+    ] {
+        let released = running(message, err.into());
+        let mut typed = released.clone();
+        typed.set_condition(condition);
+        assert_forms(&released, &typed);
+    }
+    let plain = running("preparing", "volume \"db\" is no longer on pi2".into());
+    assert_forms(&plain, &plain);
+}
+
+#[test]
+fn a_wait_for_data_reaches_level_13_with_any_name() {
+    use Mismatch::{AfterDiskError, Covered, Missing, OtherDisk, Outdated, Unconfirmed};
+    for name in ["db", "/a\" is no longer on \\", "/it's\t\r\n\u{7f}/a\u{308}ä"] {
+        for mismatch in [Missing, Outdated, Unconfirmed, OtherDisk, Covered, AfterDiskError] {
+            let released = running("waiting for its data", mismatch.explain(&name.into(), "pi2"));
+            let condition = Some(Condition::AwaitsData { name: name.into(), mismatch });
+            assert_forms(&released, &TaskStatus { condition, ..released.clone() });
+        }
+    }
+}
+
+#[test]
+fn a_condition_that_its_error_does_not_show_needs_no_higher_level() {
+    let mut status = running("", "a truncated error".into());
+    status.set_condition(Condition::AwaitsData { name: "db".into(), mismatch: Mismatch::Missing });
+    let stored = schema::downgraded(&status, 13).unwrap();
+    assert!(stored.awaits_data() && stored != status);
+    assert_eq!(schema::downgraded(&status, FEATURE_LEVEL), None);
+}
+
+#[test]
+fn an_error_is_stored_once_from_level_14() {
+    let err = Problem::new("the cause").about("db").run("run", "skep compose up");
+    let status = TaskStatus { is_final_exit: true, ..running("started", err.clone()) };
+    let count = |bytes: &[u8]| bytes.windows(9).filter(|it| *it == b"the cause").count();
+    for (value, level, copies) in [(&status, 14, 1), (&running("started", err), 13, 2)] {
+        let encoded = schema::encode(value, schema::BASE_LEVEL).unwrap();
+        assert_eq!((encoded.level, count(&encoded.bytes)), (level, copies));
+        assert_eq!(schema::decode(&encoded.bytes, level).as_ref(), Some(value));
+    }
+}
+
+#[test]
+fn the_refusal_of_an_older_leader_loses_its_rpc_status() {
+    let sent = postcard::to_vec("rpc error: code = AlreadyExists desc = db exists").unwrap();
+    assert_eq!(schema::decode(&sent, schema::BASE_LEVEL), Some(Problem::new("db exists")));
 }

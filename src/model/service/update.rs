@@ -1,6 +1,9 @@
 //! Configuration and status of service updates and rollbacks.
 
+use crate::status::Hold;
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::schema::Since;
+use skep_base::id::TaskId;
 use skep_base::time::{Span, Wall};
 
 /// How an update or a rollback proceeds.
@@ -54,13 +57,20 @@ crate::named_enum! {
 }
 
 /// Progress of an update.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct UpdateStatus {
     pub state: UpdateState,
     pub started: Option<Wall>,
     pub completed: Option<Wall>,
-    /// Status message in swarm's wording.
+    /// Status message in swarm's wording. It is empty while the service is held.
     pub message: String,
+    /// Set if a restore has paused the service instead of a failure.
+    #[serde(with = "Since::<14>")]
+    pub hold: Option<Hold>,
+    /// The task whose failure paused the update or rolled it back.
+    #[serde(with = "Since::<14>")]
+    pub failed_task: Option<TaskId>,
 }
 
 crate::named_enum! {

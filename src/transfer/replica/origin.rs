@@ -10,7 +10,7 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::time::Wall;
 use skep_model::data_name::DataName;
-use skep_model::problem::Problem;
+use skep_model::standby::older_source;
 use skep_model::standby::{FailureKind, Round};
 use skep_os::disk::state_file;
 
@@ -65,7 +65,9 @@ impl Replica {
         if older.is_empty() {
             return Ok(is_chosen);
         }
-        Err(PassError::FailedWith(FailureKind::OlderSource, self.explain(round.holder, &older)))
+        let older = Vec::from_iter(older.into_iter().cloned());
+        let problem = older_source(&self.state.name, &round.holder.to_string(), &older);
+        Err(PassError::FailedWith(FailureKind::OlderSource, problem))
     }
 
     /// Records a round that the state has committed.
@@ -79,21 +81,6 @@ impl Replica {
             shutdown: origin.is_last.then_some(round.started),
         };
         self.replace_origin(&self.read_origin(), &new)
-    }
-
-    /// The leader replaces the holder's ID with its name.
-    fn explain(&self, holder: NodeId, older: &[&DataName]) -> Problem {
-        let release =
-            |name: &&DataName| format!("skep volume release --to {holder} {}", name.argument());
-        let promote = format!("skep volume promote {}", self.state.name.argument());
-        let release_all = Vec::from_iter(older.iter().map(release)).join(" && ");
-        Problem::new(format!(
-            "the copy is newer than the disk of {holder}, as after a card image was restored, so it \
-             gets no rounds"
-        ))
-        .separated_by(". ")
-        .mention("To continue from the copy, run", promote)
-        .mention(format!(". To keep the files on {holder} instead, run"), release_all)
     }
 
     fn read_origin(&self) -> StoredOrigin {

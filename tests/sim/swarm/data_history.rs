@@ -28,7 +28,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::time::{Span, Time};
 use skep_logic::command::Command;
-use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Store};
 use skep_model::data_name::DataName;
 use skep_model::volume::ClaimCommand;
@@ -511,7 +510,7 @@ impl World {
                 );
                 let services = self.services_on(&name);
                 assert!(
-                    services.is_empty() || services.iter().any(|it| hold_reason(it).is_some()),
+                    services.is_empty() || services.iter().any(|it| it.hold().is_some()),
                     "invariant_a_merge_reports_a_change_of_copy: {name} is on {node} again"
                 );
                 self.set_current(&name, Some(node));

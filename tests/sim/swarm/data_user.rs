@@ -7,7 +7,6 @@
 use std::sync::Arc;
 
 use skep_logic::command::Command;
-use skep_logic::restore_state::hold_reason;
 use skep_model::data_name::DataName;
 use skep_model::node::{Availability, NodeSpec};
 use skep_model::service::{FailureAction, Mode, Service, ServiceSpec, UpdateConfig};
@@ -98,7 +97,7 @@ impl World {
     }
 
     fn redefine(&mut self, name: &DataName, service: &Service, replicas: u64) -> Option<Command> {
-        if hold_reason(service).is_some() {
+        if service.hold().is_some() {
             self.count("held services updated");
         }
         let mut spec = ServiceSpec { mode: Mode::Replicated { replicas }, ..service.spec.clone() };
@@ -115,7 +114,7 @@ impl World {
     fn deploy(&mut self, name: &DataName, spec: ServiceSpec) -> Option<Command> {
         let store = &self.reference.store;
         let needs_down = self.services_on(name).iter().any(|service| {
-            hold_reason(service).is_some()
+            service.hold().is_some()
                 && store.tasks_of_service(service.id).any(|it| it.is_active() && it.is_assigned())
         });
         match self.up(vec![spec]) {
@@ -211,11 +210,10 @@ impl World {
         };
         let mut tasks = store.tasks_of_service(service.id).filter(|it| it.is_active());
         let is_waiting = |err: &str| names_a_remedy(err) || err.contains("which was removed");
-        if hold_reason(service).is_some() || service.spec.mode == (Mode::Replicated { replicas: 0 })
-        {
+        if service.hold().is_some() || service.spec.mode == (Mode::Replicated { replicas: 0 }) {
             Some(Remedy::Update(Arc::clone(service)))
         } else {
-            tasks.any(|task| is_waiting(&task.status.err)).then_some(Remedy::Release)
+            tasks.any(|task| is_waiting(&task.status.err.to_string())).then_some(Remedy::Release)
         }
     }
 

@@ -45,7 +45,8 @@ impl World {
         for claim in plan.claims {
             let (path, service, node) = (claim.path, claim.service, claim.node_id.parse().ok());
             let announcement = format!("{path} no longer exists");
-            if let Some(node) = node.filter(|_| warnings().any(|it| it.starts_with(&announcement)))
+            if let Some(node) =
+                node.filter(|_| warnings().any(|it| it.to_string().starts_with(&announcement)))
             {
                 self.start_afresh(&path, node);
             }

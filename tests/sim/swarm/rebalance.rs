@@ -7,7 +7,6 @@ use std::sync::Arc;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_logic::command::Command;
-use skep_logic::restore_state::hold_reason;
 use skep_logic::store::Store;
 use skep_model::node::Availability;
 use skep_model::service::{Mode, OnDisconnect, PublishMode, Service};
@@ -55,7 +54,7 @@ impl ReferenceState {
         let placed = before.task(task.id).is_some_and(|it| it.node.is_some());
         let Some(service) = self.store.service(task.service).filter(|_| !placed) else { return };
         // A recovered store also adopts tasks of unknown specs from returning nodes.
-        if task.spec_version != service.spec_version || hold_reason(service).is_some() {
+        if task.spec_version != service.spec_version || service.hold().is_some() {
             return;
         }
         let is_replaced = |other: &&Arc<Task>| {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use skep_base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep_logic::codec;
-use skep_logic::restore_state::hold_reason;
 use skep_logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
 use skep_logic::trust::TrustRecord;
 use skep_logic::volume_record::VolumeRecord;
@@ -260,12 +259,12 @@ impl ReferenceState {
     fn invariant_a_healthy_cluster_has_its_data(&self, task: &Task, before: &Store) {
         let err = &task.status.err;
         let was_replaced = before.task(task.id).is_some_and(|it| it.desired > TaskState::Running);
-        let is_expected = self.may_lose_data || was_replaced || !names_a_remedy(err);
+        let is_expected = self.may_lose_data || was_replaced || !names_a_remedy(&err.to_string());
         assert!(is_expected, "invariant_a_healthy_cluster_has_its_data: {} {err}", task.id);
     }
 
     fn invariant_a_healthy_cluster_holds_no_service(&self, service: &Service) {
-        let (name, reason) = (&service.spec.name, hold_reason(service));
+        let (name, reason) = (&service.spec.name, service.hold());
         let is_expected = self.may_lose_data || reason.is_none();
         assert!(is_expected, "invariant_a_healthy_cluster_holds_no_service: {name} {reason:?}");
     }
@@ -352,8 +351,7 @@ impl ReferenceState {
     /// A merge keeps the tasks on two copies only if no disk shows which is newer, and then holds the
     /// service.
     pub(super) fn keeps_both_writers(&self, service: &Service, task: &Task) -> bool {
-        volumes_of(task).any(|name| self.unordered.contains(&name))
-            && hold_reason(service).is_some()
+        volumes_of(task).any(|name| self.unordered.contains(&name)) && service.hold().is_some()
     }
 
     fn invariant_only_the_user_starts_a_stopped_service(

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_base::id::{ServiceId, TaskId};
 use skep_base::time::{Span, Time};
-use skep_logic::restore_state::hold_reason;
 use skep_model::service::{OnDisconnect, UpdateOrder};
 use skep_model::task::{Address, Task, TaskState};
 
@@ -106,7 +105,7 @@ impl World {
                 .any(|config| config.order == UpdateOrder::StartFirst);
             // A held service may have got the replicas of an earlier service with its name.
             let has_other_mode =
-                hold_reason(service).is_some() && service.spec.mode.is_global() && task.slot > 0;
+                service.hold().is_some() && service.spec.mode.is_global() && task.slot > 0;
             let may_overlap = starts_first && task.spec.on_disconnect != OnDisconnect::Stop;
             if may_overlap || self.reference.keeps_both_writers(service, task) || has_other_mode {
                 continue;
@@ -131,9 +130,8 @@ impl World {
             let desired = ids.iter().filter(|id| self.is_desired_running(**id));
             let desired: Vec<Container> = desired.copied().collect();
             // A held service keeps the stateless tasks of both definitions.
-            let is_held =
-                self.reference.store.service(service).and_then(|it| hold_reason(it)).is_some()
-                    && ids.iter().all(|id| volume_of(&self.running.all[id]).is_none());
+            let is_held = self.reference.store.service(service).and_then(|it| it.hold()).is_some()
+                && ids.iter().all(|id| volume_of(&self.running.all[id]).is_none());
             let tolerated = is_held
                 || ids
                     .iter()

@@ -225,8 +225,8 @@ impl World {
             let reasons = ["does not satisfy the constraints", "host-mode port already in use"];
             let err = &task.status.err;
             task.status.state == TaskState::Pending
-                && err.starts_with("volume ")
-                && reasons.iter().any(|reason| err.contains(reason))
+                && err.to_string().starts_with("volume ")
+                && reasons.iter().any(|reason| err.to_string().contains(reason))
         })
     }
 }

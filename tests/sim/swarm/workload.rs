@@ -7,7 +7,6 @@ use skep_base::id::NetworkId;
 use skep_base::time::Span;
 use skep_logic::command::Command;
 use skep_logic::command::Payload;
-use skep_logic::restore_state::hold_reason;
 use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::network::NetworkSpec;
@@ -473,7 +472,7 @@ impl World {
     }
 
     fn held_service(&self) -> Option<&Arc<Service>> {
-        self.reference.store.services().find(|it| hold_reason(it).is_some())
+        self.reference.store.services().find(|it| it.hold().is_some())
     }
 
     /// Whether nothing is left for the clients to do.

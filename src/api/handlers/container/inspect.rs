@@ -59,7 +59,7 @@ pub(in crate::handlers) fn get(engine: &dyn Engine, name_or_id: &str) -> Result<
         .map_err(|error| ApiError::new(500, format!("encoding the response: {error}")))?;
     // Docker's CLI evaluates a task's template on the raw JSON, where a missing key is an error.
     task["Slot"] = container.task.slot.into();
-    task["Status"]["Err"] = container.task.status.err.as_str().into();
+    task["Status"]["Err"] = container.task.status.err.to_string().into();
     // Go ignores the case of keys, so the task's `ID` would replace the container's `Id`.
     if inspection.id.starts_with(name_or_id) {
         task["ID"] = inspection.id.as_str().into();

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_logic::command::Command;
-use skep_logic::restore_state::hold_reason;
 use skep_logic::view::View;
 use skep_model::container::{LEVEL, ReplicaCommand};
 use skep_model::error_code::ErrorCode;
@@ -50,7 +49,7 @@ pub(super) fn service_for<'a>(view: &'a View, task: &Task, action: &str) -> Opti
         && (spec.has_one_slot() || (has_level(view) && !spec.mode.is_job()));
     let is_single = spec.mode == Mode::Replicated { replicas: 1 };
     // An update would confirm the stored definition of a held service.
-    let is_held = hold_reason(service).is_some();
+    let is_held = service.hold().is_some();
     // An update would also resume a failed one, and so replace a working definition.
     let would_change =
         task.has_running_container() && task.is_outdated(service) && !task.awaits_restart(service);
@@ -147,7 +146,8 @@ pub(super) fn create(api: &Api, before: &View, service: &Service) -> Result<(), 
             let mut new =
                 view.tasks.iter().filter(|it| it.service == id && it.spec_version > before.index);
             let failed = new.find(|it| !it.status.err.is_empty());
-            let text = failed.map(|it| it.status.error().prefixed("cannot create the container: "));
+            let text =
+                failed.map(|it| it.status.err.clone().prefixed("cannot create the container: "));
             return text.map_or(Ok(()), |text| Err(ApiError::new(500, text)));
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -211,7 +211,8 @@ impl Replica<'_, '_> {
                 if task.status.state.is_terminal() && !task.status.err.is_empty() {
                     let text = task
                         .status
-                        .error()
+                        .err
+                        .clone()
                         .prefixed(format!("cannot start {}: ", spec.name))
                         .about(&spec.name);
                     return Err(ApiError::new(500, text));

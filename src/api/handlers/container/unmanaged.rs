@@ -97,7 +97,7 @@ fn wait_for_start(
             // As in Docker, a program that exits at once has started.
             Verdict::Completed | Verdict::Failed if status.exit_code.is_some() => return Ok(()),
             Verdict::Blocked | Verdict::Failed => {
-                cause = status.error();
+                cause = status.err.clone();
                 break;
             }
             _ => {}

@@ -194,7 +194,7 @@ pub(super) fn print_unlock_key(ctx: &mut Context) -> Result<(), CliError> {
 fn address_warning(nodes: &[Node], id: &str) -> Option<String> {
     let address = &nodes.iter().find(|it| it.id == id)?.status.addr;
     let is_new = nodes.iter().all(|it| it.id == id || it.status.addr != *address);
-    let has_nat = nodes.iter().any(|it| it.is_outbound_only());
+    let has_nat = nodes.iter().any(|it| it.status.outbound_only);
     (is_new && has_nat).then(|| {
         format!(
             "WARNING: this manager advertises the new address {address}. If the workers behind NAT \

@@ -31,7 +31,7 @@ pub(in crate::commands) fn paragraphs(status: &RestoreStatus) -> Vec<String> {
         ),
         (
             "These services wait for their data:",
-            status.waiting.clone(),
+            status.waiting.iter().map(ToString::to_string).collect(),
             "'skep help backup' explains how to bring it back.",
         ),
         (

@@ -9,7 +9,6 @@ use skep_model::engine::diagnosis::{
 };
 use skep_model::host_network::{IPV4_CHECK, no_ipv4, small_path_mtu};
 use skep_model::problem::Problem;
-use skep_model::status::warned_service;
 
 use super::findings::Verdict::{Failed, Info, NotChecked, Warning};
 use super::findings::{Findings, Verdict, count_nodes};
@@ -30,8 +29,8 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
     quorum(&mut findings, cluster, nodes);
     availability(&mut findings, cluster, nodes);
     // Without a quorum, the states of the nodes are unknown.
-    for text in cluster.manager_warnings.iter().filter(|_| cluster.has_quorum) {
-        findings.add_reported("managers", Failed, "", &cluster.details.of(text));
+    for problem in cluster.manager_warnings.iter().filter(|_| cluster.has_quorum) {
+        findings.add_reported("managers", Failed, "", problem);
     }
     versions(&mut findings, cluster, nodes);
     if !responders.is_empty() {
@@ -45,9 +44,9 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         name_servers(&mut findings, &probers);
         warnings(&mut findings, cluster, &responders);
     }
-    for text in &cluster.service_warnings {
-        let problem = cluster.details.of(text);
-        findings.add_named_reported("services", Failed, warned_service(text), &problem);
+    for (index, problem) in cluster.service_warnings.iter().enumerate() {
+        let service = cluster.warned_services.get(index).map_or("", String::as_str);
+        findings.add_named_reported("services", Failed, service, problem);
     }
     let members = Vec::from_iter(nodes.iter().map(|node| &node.member));
     for it in &cluster.standbys {
@@ -70,13 +69,13 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
         }
     }
     for it in &cluster.projects {
-        for (verdict, text) in [
+        for (verdict, problem) in [
             (Verdict::Problem, &it.problem),
             (Verdict::Problem, &it.revision_problem),
             (Failed, &it.stopped_by_backup),
         ] {
-            if !text.is_empty() {
-                let problem = it.details.of(text).prefixed(format!("project {}: ", it.name));
+            if !problem.is_empty() {
+                let problem = problem.clone().prefixed(format!("project {}: ", it.name));
                 findings.add_named_reported("projects", verdict, &it.name, &problem);
             }
         }
@@ -85,7 +84,7 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
             findings.add_named("projects", Info, &it.name, &text, "");
         }
         if !it.hint.is_empty() {
-            findings.add_named("projects", Info, &it.name, &it.hint, "");
+            findings.add_named("projects", Info, &it.name, &it.hint.to_string(), "");
         }
     }
     findings
@@ -371,13 +370,12 @@ fn warnings(findings: &mut Findings, cluster: &Membership, nodes: &[Responder<'_
                 };
                 let remedy = (verdict != Warning).then(|| remedies::of_warning(warning));
                 match remedy.filter(|remedy| !remedy.is_empty()) {
-                    Some(remedy) => findings.add(check, verdict, &node.name, &warning.text, remedy),
-                    None => findings.add_reported(
-                        check,
-                        verdict,
-                        &node.name,
-                        &warning.details.of(&warning.text),
-                    ),
+                    Some(remedy) => {
+                        findings.add(check, verdict, &node.name, &warning.text.to_string(), remedy)
+                    }
+                    None => {
+                        findings.add_reported(check, verdict, &node.name, &warning.text.clone())
+                    }
                 }
             }
         }

@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
         response => response.map_err(|error| node_warnings::explain_site(error, &ctx.client))?,
     };
     for project in cluster.projects.iter_mut().filter(|it| is_held_by_backup(&it.name)) {
-        project.stopped_by_backup.clear();
+        project.stopped_by_backup = Problem::default();
     }
     let members = std::mem::take(&mut cluster.members);
     let names: Vec<_> = members.iter().map(|it| (&*it.hostname, &*it.addr)).collect();

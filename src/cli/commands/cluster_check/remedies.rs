@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn a_standby_without_a_leader_is_not_to_be_removed() {
-        let problem = "the leader does not respond".to_owned();
+        let problem = "the leader does not respond".into();
         let standby = Standby { state: StandbyState::Current, problem, ..Standby::default() };
         let alarm = of_standby(&standby, &[], &[&Member::default()], false).unwrap();
         assert_eq!(Vec::from_iter(alarm.remedy.commands()), ["skep takeover"]);
@@ -227,7 +227,7 @@ mod tests {
                     node_id: "node".to_owned(),
                     node_removed: case == "removed",
                     state,
-                    problem: if case == "no problem" { "" } else { "cause" }.to_owned(),
+                    problem: if case == "no problem" { "" } else { "cause" }.into(),
                     problem_kind: Some(kind),
                     ..Standby::default()
                 };

@@ -66,7 +66,7 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
         )))
     };
     if !state.move_problems.is_empty() {
-        let problems = state.move_problems.iter().map(|text| state.details.of(text));
+        let problems = state.move_problems.iter().map(|text| text.clone());
         return Err(refusal(Problem::join(problems, "\n")));
     }
     let (groups, tasks) = (movable(&state, to), cluster::tasks(&ctx.client, name)?);
@@ -123,7 +123,7 @@ fn use_service_keys(project: &Deployed) {
 
 fn describe_obstacle(group: &ProjectGroup) -> Problem {
     let data = DataName::join(&group.data, ", ");
-    let obstacle = group.details.of(&group.obstacle).about_all(&group.data);
+    let obstacle = group.obstacle.clone().about_all(&group.data);
     obstacle.prefixed(format!("{data} stays on {}, because ", group.node_name)).suffixed(".")
 }
 
@@ -151,7 +151,7 @@ fn runs_elsewhere(service: &Service, tasks: &[ObservedTask], to: &Target) -> boo
 
 /// Why a standby cannot make a switchover, and the way out.
 fn without_last_round(standby: &Standby) -> Problem {
-    let problem = standby.details.of(&standby.problem);
+    let problem = standby.problem.clone();
     if !problem.remedy.is_empty() || standby.state == StandbyState::Incomplete {
         return problem;
     }

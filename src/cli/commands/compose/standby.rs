@@ -130,14 +130,14 @@ fn list(args: &Ls, project: &ProjectClient, ctx: &mut Context) -> Result<(), Cli
     if !own.is_empty() {
         explain_uncovered(&state, ctx)?;
     }
-    let problem = state.standby.details.of(&state.standby.problem);
+    let problem = state.standby.problem.clone();
     if problem.is_empty() { Ok(()) } else { ctx.warn(&problem) }
 }
 
 /// Names the project's data that no standby copies.
 fn explain_uncovered(state: &ProjectState, ctx: &mut Context) -> Result<(), CliError> {
-    explain_left_out(&mut state.standby.left_out.iter(), &state.standby.details, "standby", ctx)?;
-    explain_left_out(&mut state.unclaimed.iter(), &state.details, "standby", ctx)
+    explain_left_out(&mut state.standby.left_out.iter(), "standby", ctx)?;
+    explain_left_out(&mut state.unclaimed.iter(), "standby", ctx)
 }
 
 fn remove(

@@ -76,7 +76,7 @@ fn volume(copy: &ClusterVolume) -> Value {
         "remote": copy.remote,
         "services": copy.services,
         "movingTo": copy.moving_to,
-        "problem": ellipsis(&copy.problem, ERROR_CHARS_MAX),
+        "problem": ellipsis(&copy.problem.to_string(), ERROR_CHARS_MAX),
     })
 }
 

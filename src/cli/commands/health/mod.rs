@@ -14,6 +14,8 @@ use skep_base::duration::human_duration;
 
 use crate::node_warnings::sanitize;
 use crate::output::age::parse_micros;
+use skep_model::problem::Problem;
+
 use crate::text::capitalize;
 
 /// Times in this module are Unix microseconds.
@@ -76,6 +78,6 @@ fn time_until(time: &str, now: i64) -> Option<String> {
     Some(human_duration(remaining.div_ceil(SECOND.unsigned_abs())).to_lowercase())
 }
 
-fn sentences(texts: &mut dyn Iterator<Item = &String>) -> String {
-    texts.map(|text| capitalize(text) + ".").collect::<Vec<_>>().join(" ")
+fn sentences(problems: &mut dyn Iterator<Item = &Problem>) -> String {
+    problems.map(|problem| capitalize(&problem.to_string()) + ".").collect::<Vec<_>>().join(" ")
 }

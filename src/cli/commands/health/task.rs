@@ -4,6 +4,7 @@ use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
 use skep_model::node::NodeState;
+use skep_model::redaction::may_quote_template;
 use skep_model::task::TaskState;
 use skep_model::verdict::Verdict;
 
@@ -106,8 +107,9 @@ fn rate_unstarted(task: &Task, service: &Service, now: i64) -> Health {
 
 /// An error in a template quotes the template, which may be an environment value or a secret.
 fn error(task: &Task) -> String {
-    if task.status.has_template_error() {
+    let text = task.status.err.to_string();
+    if may_quote_template(&text) {
         return "cannot expand a template; 'skep service ps --no-trunc' shows why".to_owned();
     }
-    cause::lead_with_cause(&task.status.err).trim_start_matches("task: ").to_owned()
+    cause::lead_with_cause(&text).trim_start_matches("task: ").to_owned()
 }

@@ -35,8 +35,12 @@ pub(crate) fn run(args: &Ps, ctx: &mut Context) -> Result<(), CliError> {
         if let Some(text) = crate::output::schedule::describe(service).filter(|_| !list.quiet) {
             ctx.print_error(&format!("Schedule of {}: {text}", spec.name))?;
         }
-        for text in warnings {
-            ctx.print_error(&format!("WARNING: service {}: {}", spec.name, sanitize(text)))?;
+        for warning in warnings {
+            ctx.print_error(&format!(
+                "WARNING: service {}: {}",
+                spec.name,
+                sanitize(&warning.to_string())
+            ))?;
         }
     }
     for name in &missing {

@@ -70,7 +70,7 @@ fn wait_for_result(ctx: &mut Context, id: &str) -> Result<(), CliError> {
             ctx.client.get(&Filters::default().with("service", id).append_to("/tasks")?)?;
         for task in tasks.into_iter().filter(|it| it.job_iteration.as_ref() == run) {
             if !task.status.err.is_empty() && !printed.contains(&task.status.err) {
-                ctx.print_error(&escape::single_line(&task.status.err))?;
+                ctx.print_error(&escape::single_line(&task.status.err.to_string()))?;
                 printed.push(task.status.err);
             }
         }

@@ -76,8 +76,8 @@ pub(crate) fn run(args: Update, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 /// Prints warnings on standard error.
-pub(crate) fn warn(ctx: &mut Context, warnings: &[String]) -> Result<(), CliError> {
-    warnings.iter().try_for_each(|warning| ctx.print_error(warning))
+pub(crate) fn warn(ctx: &mut Context, warnings: &[impl ToString]) -> Result<(), CliError> {
+    warnings.iter().try_for_each(|warning| ctx.print_error(&warning.to_string()))
 }
 
 /// Applies the flags to a spec.

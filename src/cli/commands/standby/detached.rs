@@ -135,7 +135,7 @@ fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
                 node_name: node.description.hostname.clone(),
                 state: StandbyState::Detached,
                 age: micros.and_then(|it| u64::try_from(it).ok()?.checked_mul(1_000)),
-                problem: problem.to_owned(),
+                problem: problem.into(),
                 ..Standby::default()
             };
             all.push(Detached { client: client.clone(), standby, id, time, is_promoted });

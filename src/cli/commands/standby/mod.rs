@@ -113,7 +113,7 @@ pub(super) fn request(
 fn print_notices(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     standby.notices.iter().try_for_each(|notice| {
         let (data, node) = (names(standby), &standby.node_name);
-        let notice = with_own_names(&standby.details.of(notice));
+        let notice = with_own_names(&Problem::new(notice));
         ctx.print_error(&escape::single_line(&format!(
             "WARNING: the standby of {data} on {node}: {notice}"
         )))
@@ -279,7 +279,7 @@ fn check_promotable(standby: &Standby) -> Result<(), CliError> {
     } else {
         "a promotion of the standby would fail: "
     };
-    Err(plain(standby.details.of(&standby.destination_problem).single_line().prefixed(context)))
+    Err(plain(standby.destination_problem.clone().single_line().prefixed(context)))
 }
 
 /// Refuses exclusions that an older daemon would ignore.
@@ -364,7 +364,7 @@ fn watch(
     is_done: &dyn Fn(&Standby) -> bool,
     ctx: &mut Context,
 ) -> Result<Option<Standby>, CliError> {
-    let (mut responded, mut printed) = (Instant::now(), String::new());
+    let (mut responded, mut printed) = (Instant::now(), Problem::default());
     Poller::every(POLL_INTERVAL).until_some(|| {
         match fetch(&ctx.client).map(|all| all.into_iter().find(|it| it.id == standby.id)) {
             Ok(Some(current)) if !is_done(&current) => {
@@ -468,7 +468,8 @@ fn standby_row(standby: &Standby) -> Row {
     let is_repaired = standby.has_current_data() && standby.can_copy;
     let failure = (!standby.error.is_empty() && !is_repaired)
         .then(|| format!("the last promotion or restore failed: {}", standby.error));
-    let problems = [standby.problem.clone()].into_iter().filter(|it| !it.is_empty()).chain(failure);
+    let problems =
+        [standby.problem.to_string()].into_iter().filter(|it| !it.is_empty()).chain(failure);
     let delay = |nanos: Option<u64>| nanos.map_or_else(|| "never".to_owned(), |_| duration(nanos));
     row([
         ("Name", standby.name.to_string()),

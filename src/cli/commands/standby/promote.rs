@@ -112,7 +112,7 @@ pub(in crate::commands) fn promote(args: &Promote, ctx: &mut Context) -> Result<
              written to them since.\n{history}"
         )
     } else {
-        warning(missing.as_ref().unwrap_or(&standby.problem))
+        warning(&missing.clone().unwrap_or_else(|| standby.problem.to_string()))
     };
     let age = standby
         .age

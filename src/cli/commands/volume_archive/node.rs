@@ -106,7 +106,7 @@ pub(super) fn choose(
         return Err(plain(problem));
     }
     let own = copies.iter().find(|copy| copy.node_id == id);
-    let problem = own.map(|copy| copy.problem.clone()).unwrap_or_default();
+    let problem = own.map(|copy| copy.problem.to_string()).unwrap_or_default();
     if copies.iter().any(|copy| copy.claimed && copy.node_id == id) {
         copies.clear();
     }

@@ -145,9 +145,8 @@ fn report_findings(
     findings: &ServiceDataPlan,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    let problem = |text: &str| {
-        findings.details.of(text).prefixed(format!("service {service}: ")).about(service)
-    };
+    let problem =
+        |found: &Problem| found.clone().prefixed(format!("service {service}: ")).about(service);
     if findings.has_unused_files
         && let Some(error) = findings.errors.first()
     {

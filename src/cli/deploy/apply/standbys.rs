@@ -85,7 +85,6 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
         let is_new = |name: &DataName| plan.services.iter().any(|it| it.adds_mount(name));
         explain_left_out(
             &mut state.standby.left_out.iter().filter(|it| is_new(&it.name)),
-            &state.standby.details,
             "standby",
             ctx,
         )?;
@@ -96,7 +95,7 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
     {
         return Ok(());
     }
-    ctx.warn(&state.standby.details.of(&state.standby.problem))
+    ctx.warn(&state.standby.problem.clone())
 }
 
 fn apply_file(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {

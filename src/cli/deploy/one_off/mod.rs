@@ -204,7 +204,7 @@ pub(crate) fn wait_for_start(
             Some(task) if task.has_ended() || is_stuck => {
                 return Err(fail(
                     plain(describe(task, service)),
-                    start_failure_status(&task.status.err).unwrap_or(session.failure_status),
+                    start_failure_status(&task.status.err.cause).unwrap_or(session.failure_status),
                 ));
             }
             None if is_stuck => {

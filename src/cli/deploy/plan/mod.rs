@@ -122,14 +122,12 @@ impl Plan {
         retained.retain(|service| prune.iter().all(|it| it.id != service.id));
         let addresses = draft.order(ctx, &retained, &networks)?;
 
-        let Draft { services, mut diagnostics, .. } = draft;
+        let Draft { services, diagnostics, .. } = draft;
         notes.extend(services.iter().flat_map(notes::service_notes));
         if !options.prune && !options.ignore_orphans {
             notes.extend(orphans.iter().map(|orphan| notes::keeping_note(orphan, stack.defaults)));
         }
-        if is_compose {
-            use_compose_flags(&mut diagnostics);
-        }
+
         load::report(diagnostics)?;
         notes::warn(ctx, stack, &services, exited, options)?;
         let plan = Self {
@@ -346,14 +344,6 @@ fn replace(
         service.desired.origin.error(diagnostics, message);
     }
     Some(Removal::of_service(&old))
-}
-
-/// Adapts the manager's remedies, which name the flag of `stack deploy`, to `compose up`.
-fn use_compose_flags(diagnostics: &mut Diagnostics) {
-    for message in diagnostics.errors.iter_mut().map(|error| &mut error.message) {
-        *message =
-            std::mem::take(message).map_text(|text| text.replace(" --prune", " --remove-orphans"));
-    }
 }
 
 /// Leaves out the services that are only planned, their warnings, and the waits for them.

@@ -28,7 +28,7 @@ use crate::context::Context;
 use crate::credentials::registry_auth;
 use crate::deploy::cluster::Cluster;
 use crate::deploy::spec::{container, image_of, mounts, stack_of};
-use crate::error::{CliError, report, without_wrapping};
+use crate::error::{CliError, report};
 use crate::images::move_own_tag;
 
 /// What a deploy does with one service.
@@ -212,7 +212,7 @@ impl Planner<'_> {
         let check = match pinned.and_then(keep) {
             Ok(check) => check,
             Err(CliError::Daemon { problem, .. }) => {
-                desired.origin.error(diagnostics, without_wrapping(&problem));
+                desired.origin.error(diagnostics, problem);
                 return Ok(None);
             }
             Err(error) => return Err(error),
@@ -221,7 +221,7 @@ impl Planner<'_> {
             report(move_own_tag(ctx, image_of(&check.spec)));
         }
         // Services with the same image get the same warning.
-        for warning in check.warnings.iter().map(|text| check.details.of(text)) {
+        for warning in check.warnings.iter().map(|text| text.clone()) {
             if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
                 desired.origin.warning(diagnostics, warning);
             }
@@ -308,7 +308,9 @@ fn check(
     if request.task_template.networks != spec.task_template.networks {
         let networks = &spec.task_template.networks;
         check.spec.task_template.networks.clone_from(networks);
-        check.warnings.extend(networks.iter().find_map(|network| network.warning()));
+        check
+            .warnings
+            .extend(networks.iter().find_map(|network| network.warning()).map(Problem::new));
     }
     Ok(check)
 }

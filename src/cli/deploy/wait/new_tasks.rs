@@ -117,7 +117,7 @@ mod tests {
         task.desired_state =
             if state.is_terminal() { TaskState::Shutdown } else { TaskState::Running };
         if state == TaskState::Rejected {
-            task.status.err = format!("error of {id}");
+            task.status.err = format!("error of {id}").into();
         }
         ObservedTask::new(task, None)
     }

@@ -202,7 +202,7 @@ impl RpcClient {
             StatusCode::CONFLICT => io::ErrorKind::ResourceBusy,
             _ => io::ErrorKind::Other,
         };
-        Err(io::Error::new(kind, error.details.of(&error.message)))
+        Err(io::Error::new(kind, error.message.clone()))
     }
 }
 

@@ -274,7 +274,7 @@ proptest! {
         let desired = usize::try_from(replicas).unwrap();
         prop_assert_eq!(placed(&harness, 1), desired.min(12));
         for task in harness.store.tasks().filter(|task| task.status.state == TaskState::New) {
-            prop_assert_eq!(&task.status.err, "no address is free in network a");
+            prop_assert_eq!(task.status.err.to_string(), "no address is free in network a");
             prop_assert!(task.addresses.is_empty(), "allocation must be all or nothing");
         }
         harness.apply_event(service(2, 1));

@@ -22,7 +22,6 @@ use super::configuration::Delivery;
 use super::find::Found;
 use super::place::Placement;
 use super::service::{Planned, Source};
-use crate::restore_state::hold_reason;
 
 impl Planner<'_> {
     /// The host paths that each service claims, sorted.
@@ -121,7 +120,7 @@ impl Planner<'_> {
                 plan.delivered.push(request(path, service.new.name(), node));
             }
             // The claims of a held service may be older than its data.
-            let old = service.old.as_ref().filter(|old| hold_reason(&old.service).is_none());
+            let old = service.old.as_ref().filter(|old| old.service.hold().is_none());
             // A running container keeps a deleted file of the folder, but its successor would wait.
             let is_lost = service.is_relative(path)
                 && !service.context.is_skipped

@@ -142,10 +142,9 @@ impl<'a> Planner<'a> {
         self.check_changes(&self.services[0]);
         self.check_writers(&self.services[0]);
         let (name, result) = (&spec.name, self.services[0].result.take());
-        let warning = |text: &String| {
-            result
-                .details
-                .of(text)
+        let warning = |found: &Problem| {
+            found
+                .clone()
                 .prefixed(format!("service {name}: "))
                 .about(name)
                 .next_remedy(". ")

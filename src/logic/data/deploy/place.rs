@@ -327,7 +327,7 @@ impl Planner<'_> {
                 || (service.old.is_none() && service.data().is_empty());
             let is_news = is_new && service.eligible.len() > 1 && !placement.follows;
             let note = self.note(service, &nodes).filter(|_| is_news);
-            result.note = result.details.record(note.unwrap_or_default());
+            result.note = note.unwrap_or_default();
         }
     }
 

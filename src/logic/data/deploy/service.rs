@@ -256,7 +256,7 @@ impl<'a> Planned<'a> {
     pub(super) fn refuse(&self, problem: Problem) {
         let mut result = self.result.borrow_mut();
         if result.errors.is_empty() && !self.is_bystander.get() {
-            let text = result.details.record(problem.single_line());
+            let text = problem.single_line();
             result.errors.push(text);
         }
     }
@@ -266,7 +266,7 @@ impl<'a> Planned<'a> {
         if !result.errors.is_empty() {
             return;
         }
-        let text = result.details.record(problem.single_line());
+        let text = problem.single_line();
         if !result.warnings.contains(&text) {
             result.warnings.push(text);
         }

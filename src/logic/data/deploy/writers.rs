@@ -68,10 +68,11 @@ impl Planner<'_> {
             .find(|own| taken.iter().any(|it| own.name.overlaps(&it.name)))?;
         Some(
             Problem::new(format!(
-                "service {} is not in the file, but still writes to {}: deploy with --prune to \
+                "service {} is not in the file, but still writes to {}: deploy with {} to \
                  replace it, or keep it in the file if both may write",
                 orphan.name(),
-                shared.name.describe()
+                shared.name.describe(),
+                prune_flag(service)
             ))
             .about(orphan.name())
             .about(&shared.name),
@@ -110,7 +111,7 @@ impl Planner<'_> {
             .about(old)
             .mention("mount", format!("{name}:{target}"))
             .mention(
-                format!("{kind} and deploy with --prune, or run"),
+                format!("{kind} and deploy with {}, or run", prune_flag(service)),
                 format!("skep service rm {old}"),
             )
             .advise(" first to start empty"),
@@ -270,4 +271,9 @@ fn is_named_after(service: &Definition<'_>, source: &Source<'_>) -> bool {
     !service.spec().mode.is_job()
         && parse_volume_name(source.name.as_str(), service.name())
             .is_some_and(|it| it.0 == source.target)
+}
+
+/// The flag with which the service's deploy command removes orphans.
+fn prune_flag(service: &Planned<'_>) -> &'static str {
+    if service.kind().is_compose() { "--remove-orphans" } else { "--prune" }
 }

@@ -87,5 +87,8 @@ fn a_drained_node_that_is_late_is_reported_as_down() {
     swarm.0.step(Input::NodeLate { node: PI1, until: Time(u64::MAX / 2) });
     swarm.set_state(1, NodeState::Down);
     swarm.set_availability(1, Availability::Drain);
-    assert_eq!(swarm.0.task("db.1").status.err, "volume \"data\" is on pi1, which is down");
+    assert_eq!(
+        swarm.0.task("db.1").status.err.to_string(),
+        "volume \"data\" is on pi1, which is down"
+    );
 }

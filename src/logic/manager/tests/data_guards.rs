@@ -95,5 +95,8 @@ fn further_replicas_stay_with_the_volume_of_the_first() {
     swarm.set_state(1, NodeState::Down);
     let replacement = swarm.0.task("db.2");
     assert_eq!(replacement.node, None);
-    assert!(replacement.status.err.contains("skep volume create data"), "{replacement:?}");
+    assert!(
+        replacement.status.err.to_string().contains("skep volume create data"),
+        "{replacement:?}"
+    );
 }

@@ -466,7 +466,7 @@ fn oversized_status_is_truncated_and_logged() {
         (
             id,
             TaskStatus {
-                err: "ä".repeat(1 << 20),
+                err: "ä".repeat(1 << 20).into(),
                 ..status(TaskState::Failed, Wall(2), "started")
             },
         )
@@ -477,7 +477,7 @@ fn oversized_status_is_truncated_and_logged() {
     harness.step(Input::Tick);
     for id in tasks {
         let status = &harness.manager.store().task(id).unwrap().status;
-        assert_eq!((status.state, status.err.len()), (TaskState::Failed, 4 << 10));
+        assert_eq!((status.state, status.err.to_string().len()), (TaskState::Failed, 4 << 10));
     }
 }
 

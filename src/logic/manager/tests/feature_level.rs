@@ -296,7 +296,10 @@ fn a_task_with_a_new_setting_waits_until_its_worker_is_upgraded() {
         harness.add_worker(1);
         harness.execute(create_level_2_service(mode)).unwrap();
         let Task { id, status, .. } = harness.only_task();
-        assert!(status.err.contains("upgrade skep on pi10 to run this service"), "{status:?}");
+        assert!(
+            status.err.to_string().contains("upgrade skep on pi10 to run this service"),
+            "{status:?}"
+        );
         assert_eq!(harness.dispatched, []);
         assert_eq!(harness.manager.session_refusal(WORKER, 1), None);
         harness.reconnect_at_level(10, 2);
@@ -369,7 +372,7 @@ fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
     harness.execute(Command::FinalizeUpgrade(3)).unwrap();
     harness.execute(command).unwrap();
     let Task { id, service, status, .. } = harness.only_task();
-    assert!(status.err.contains("upgrade skep on pi10"), "{status:?}");
+    assert!(status.err.to_string().contains("upgrade skep on pi10"), "{status:?}");
     harness.reconnect_at_level(10, 3);
     harness.advance(SECOND);
     assert_eq!(harness.dispatched, [id]);

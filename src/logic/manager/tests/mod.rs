@@ -248,7 +248,7 @@ impl Harness {
 
     fn report_status(&mut self, id: TaskId, state: TaskState, message: &str, err: &str) {
         let mut status: TaskStatus = status(state, self.wall().wall, message);
-        err.clone_into(&mut status.err);
+        status.err = err.into();
         let cleaned = if state.is_terminal() { vec![id] } else { Vec::new() };
         self.send_report(Report { statuses: vec![(id, status)], cleaned, ..Report::default() });
     }
@@ -503,7 +503,7 @@ fn address_exhaustion_is_reported_and_freed_addresses_go_to_waiting_tasks() {
     harness.run("create inside");
     let state = |harness: &Harness, name: &str| {
         let status = harness.tasks(name)[0].status.clone();
-        (status.state, status.err)
+        (status.state, status.err.to_string())
     };
     let full = "no address is free in network ingress".to_owned();
     assert_eq!(state(&harness, "other"), (TaskState::New, full));

@@ -15,7 +15,6 @@ use super::{Harness, manager_at_level};
 use crate::command::Command;
 use crate::manager::io::Input;
 use crate::restore::{LocalState, ReturningNode};
-use crate::restore_state::hold_reason;
 
 impl Harness {
     fn image(&self) -> (Vec<Entry>, HardState) {
@@ -44,7 +43,7 @@ impl Harness {
 
     fn hold(&self) -> Option<String> {
         let service = self.manager.store().services().next().unwrap();
-        hold_reason(service).map(|it| it.to_string())
+        service.hold().map(|it| it.to_string())
     }
 }
 

@@ -1,8 +1,9 @@
-//! The store keeps the remedy and the names of an error only from their feature level.
+//! The store keeps the remedy and the names of an error at each feature level.
 
+use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::wire::parse_frame;
 use skep_base::id::NodeId;
-use skep_model::problem::{LEVEL, Problem};
+use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Freshness, Goal, StandbyCommand};
 use skep_model::task::{TaskState, TaskStatus};
 use skep_model::volume_move::{MoveCommand, Phase};
@@ -14,13 +15,10 @@ use crate::manager::io::Input;
 use crate::task_status::{status, truncate_status};
 use crate::worker_protocol::Report;
 
+const LEVELS: [u32; 2] = [13, FEATURE_LEVEL];
+
 fn full_disk() -> Problem {
     Problem::new("volume data is full").about("data").run("see", "skep system df")
-}
-
-/// What the store keeps of [`full_disk`] at the last level without fields, and at the first with.
-fn stored_by_level() -> [(u32, Problem); 2] {
-    [(LEVEL - 1, Problem::new(full_disk().to_string())), (LEVEL, full_disk())]
 }
 
 /// `db` runs on pi1 with the volume `data`.
@@ -38,11 +36,11 @@ fn is_readable_at(payload: &[u8], level: u32) -> bool {
 
 #[test]
 fn a_repeated_report_is_written_once_at_each_level() {
-    for (level, expected) in stored_by_level() {
+    for level in LEVELS {
         let mut swarm = with_database(level);
         let task = swarm.0.task("db.1");
         let mut status = task.status.clone();
-        status.set_error(full_disk());
+        status.err = full_disk();
         let first_index = swarm.0.manager.store().index();
         for _ in 0..3 {
             // A cleanup makes the leader compare a pending status with the store again.
@@ -53,38 +51,33 @@ fn a_repeated_report_is_written_once_at_each_level() {
         }
         let store = swarm.0.manager.store();
         assert_eq!(store.index() - first_index, 1, "level {level}");
-        assert_eq!(store.task(task.id).unwrap().status.error(), expected);
+        assert_eq!(store.task(task.id).unwrap().status.err, full_disk());
     }
 }
 
 #[test]
-fn a_reported_problem_is_dropped_if_it_is_too_large_or_has_another_text() {
-    let plain = status(TaskState::Failed, <_>::default(), "started");
-    let mut with_long_name = plain.clone();
-    with_long_name.set_error(full_disk().about("n".repeat(1 << 20)));
-    let with_other_text = TaskStatus { problem: Some(full_disk()), ..plain };
-    for reported in [with_long_name, with_other_text] {
-        let expected = TaskStatus { problem: None, ..reported.clone() };
-        assert!(truncate_status(reported, LEVEL) == expected);
-    }
+fn a_reported_problem_keeps_only_its_text_if_its_names_are_too_large() {
+    let mut reported = status(TaskState::Failed, <_>::default(), "started");
+    reported.err = full_disk().about("n".repeat(1 << 20));
+    assert!(truncate_status(reported).err == Problem::new(full_disk().to_string()));
 }
 
 #[test]
 fn the_record_of_an_aborted_move_stays_at_the_level_of_the_cluster() {
-    for (level, expected) in stored_by_level() {
+    for level in LEVELS {
         let mut swarm = with_database(level);
         swarm.start("data", 2).unwrap();
         let id = swarm.current().id;
         let abort = MoveCommand::Abort { id, phase: Phase::Copying, error: full_disk() };
         swarm.execute(Command::MoveVolume(abort)).unwrap();
-        assert_eq!(swarm.current().error, expected);
+        assert_eq!(swarm.current().error, full_disk());
         assert!(is_readable_at(&swarm.current().encode().unwrap(), level));
     }
 }
 
 #[test]
 fn the_record_of_an_aborted_switchover_stays_at_the_level_of_the_cluster() {
-    for (level, expected) in stored_by_level() {
+    for level in LEVELS {
         let mut swarm = with_database(level);
         swarm.add_standby("data", 2, None).unwrap();
         swarm.set_freshness(Freshness::Current);
@@ -92,14 +85,14 @@ fn the_record_of_an_aborted_switchover_stays_at_the_level_of_the_cluster() {
         let step = swarm.standby().step;
         let abort = StandbyCommand::Abort { step, error: full_disk(), kind: FailureKind::Other };
         swarm.execute(Command::Standby(abort)).unwrap();
-        assert_eq!(swarm.standby().error, expected);
+        assert_eq!(swarm.standby().error, full_disk());
         assert!(is_readable_at(&swarm.standby().encode().unwrap(), level));
     }
 }
 
 #[test]
 fn a_standby_of_lost_data_suggests_its_promotion_once() {
-    let mut swarm = with_database(LEVEL);
+    let mut swarm = with_database(FEATURE_LEVEL);
     swarm.add_standby("data", 2, None).unwrap();
     swarm.set_freshness(Freshness::Current);
     swarm.describe(1, Vec::new(), &[]);
@@ -107,5 +100,5 @@ fn a_standby_of_lost_data_suggests_its_promotion_once() {
     assert_eq!(problem.cause, "volume \"data\" is no longer on pi1");
     let expected = ["skep volume restore --into rescued data", "skep volume promote data"];
     assert_eq!(Vec::from_iter(problem.commands()), expected);
-    assert_eq!(swarm.0.task("db.1").status.error(), problem);
+    assert_eq!(swarm.0.task("db.1").status.err, problem);
 }

@@ -10,7 +10,7 @@ use skep_model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role}
 use skep_model::problem::Problem;
 use skep_model::service::sharing::Share;
 use skep_model::service::{Mode, RestartCondition, ServiceSpec};
-use skep_model::status::Wait;
+use skep_model::status::Condition;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::Mismatch;
@@ -204,8 +204,9 @@ impl Swarm {
     /// The node of each active task of the service, or why the task waits.
     pub(super) fn placement(&self, service: &str) -> String {
         let tasks = self.0.tasks(service).into_iter().filter(|task| task.is_active());
-        let places =
-            tasks.map(|task| task.node.map_or(task.status.err, |node| format!("pi{}", node.0.0)));
+        let places = tasks.map(|task| {
+            task.node.map_or(task.status.err.to_string(), |node| format!("pi{}", node.0.0))
+        });
         places.collect::<Vec<_>>().join(" ")
     }
 
@@ -339,8 +340,10 @@ fn a_move_waits_until_its_service_runs_on_the_target() {
         (
             "it waits for its data after a reboot",
             |_, new| {
-                let wait = Wait::Data { name: "data".into(), mismatch: Mismatch::Outdated };
-                wait.message().clone_into(&mut new.status.message);
+                new.status.set_condition(Condition::AwaitsData {
+                    name: "data".into(),
+                    mismatch: Mismatch::Outdated,
+                });
                 report(new, Running)
             },
             "starting",

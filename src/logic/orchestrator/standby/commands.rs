@@ -19,7 +19,6 @@ use crate::data::standby::candidates;
 use crate::data::standby::plan::{self, Plan, displaced, tasks_on_data};
 use crate::data::standby::rollback;
 use crate::orchestrator::transaction::Transaction;
-use crate::restore_state::hold_reason;
 
 /// Validates a command, and writes its changes to the transaction.
 ///
@@ -308,7 +307,7 @@ fn prepare(tx: &Transaction<'_>, record: &mut Standby, goal: Goal) -> Result<(),
 fn check_holds(tx: &Transaction<'_>, record: &Standby, holder: NodeId) -> Option<Problem> {
     check_ready(tx, holder).ok()?;
     tx.store.tasks_of_node(holder).filter(|it| it.is_active()).find_map(|task| {
-        let service = tx.service_of(task).filter(|it| hold_reason(it).is_some())?;
+        let service = tx.service_of(task).filter(|it| it.hold().is_some())?;
         let name = &service.spec.name;
         super::uses(Some(service), task, record).then(|| {
             Problem::new(format!(

@@ -284,8 +284,8 @@ impl Harness {
         service.update_status = Some(UpdateStatus {
             state: UpdateState::RollbackStarted,
             started: Some(self.now().wall),
-            completed: None,
             message: "manually requested rollback".to_owned(),
+            ..UpdateStatus::default()
         });
         self.put(Object::Service(Box::new(service)));
     }
@@ -379,7 +379,7 @@ impl Harness {
         let task = self.store.tasks().find(|task| self.numbers[&task.id] == number);
         let mut task = task.expect("a task of that number").as_ref().clone();
         task.status = status(TaskState::Running, self.now().wall, "reported");
-        task.status.mark_unhealthy();
+        task.status.set_condition(skep_model::status::Condition::Unhealthy);
         self.put(Object::Task(Box::new(task)));
     }
 

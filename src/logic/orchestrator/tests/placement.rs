@@ -174,7 +174,7 @@ fn a_task_waits_in_new_until_its_service_has_its_address() {
     });
     let task = harness.tasks().next().unwrap();
     assert_eq!((task.status.state, task.node), (TaskState::New, None));
-    assert_eq!(task.status.err, format!("network {} not found", NetworkId::new(9)));
+    assert_eq!(task.status.err.to_string(), format!("network {} not found", NetworkId::new(9)));
 }
 
 #[test]
@@ -190,7 +190,10 @@ fn named_resource_units_are_assigned_to_tasks() {
     assigned.dedup();
     assert_eq!(assigned.len(), 6, "two on each of three nodes, each once: {assigned:?}");
     let unassigned = harness.tasks().find(|task| task.node.is_none()).unwrap();
-    assert_eq!(unassigned.status.err, "no suitable node (insufficient resources on 3 nodes)");
+    assert_eq!(
+        unassigned.status.err.to_string(),
+        "no suitable node (insufficient resources on 3 nodes)"
+    );
 }
 
 #[test]

@@ -21,7 +21,6 @@ use super::{add_claim, claimable_data, identity};
 use crate::data::{mounted_names, named_mounts};
 use crate::orchestrator::transaction::Transaction;
 use crate::orchestrator::{moves, standby};
-use crate::restore_state::hold_reason;
 use crate::scheduler::constraint::satisfies_constraints;
 use crate::volume_record::VolumeRecord;
 
@@ -285,7 +284,7 @@ fn finish(
 fn end_restarts(tx: &mut Transaction<'_>, name: &DataName, given_up: &BTreeSet<NodeId>) {
     let store = tx.store;
     for task in given_up.iter().flat_map(|node| store.tasks_of_node(*node)) {
-        let is_held = tx.service_of(task).is_some_and(|service| hold_reason(service).is_some());
+        let is_held = tx.service_of(task).is_some_and(|service| service.hold().is_some());
         let may_restart = task.status.state.is_terminal() && task.should_run();
         if is_held && may_restart && mounted_names(task).any(|mounted| mounted.overlaps(name)) {
             tx.set_desired(task.id, TaskState::Shutdown);

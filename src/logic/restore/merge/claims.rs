@@ -16,7 +16,7 @@ use skep_model::name::Name;
 use skep_model::node::Node;
 use skep_model::object::Object;
 use skep_model::service::{Service, ServiceSpec};
-use skep_model::status::{Hold, Wait};
+use skep_model::status::{Condition, Hold};
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::Claim;
 use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
@@ -311,6 +311,9 @@ fn is_given_up(record: &VolumeRecord, claim: &Claim, stamp: Stamp) -> bool {
 
 /// Why the task waits for the node's copy of this data. Its status names only the first such copy.
 fn mismatch(node: &Node, task: &Task, name: &DataName) -> Option<Mismatch> {
-    let Wait::Data { name: first, mismatch } = task.status.wait()? else { return None };
+    let Some(Condition::AwaitsData { name: first, mismatch }) = task.status.condition.clone()
+    else {
+        return None;
+    };
     node.lacks_volume(name).then_some(Mismatch::Missing).or((first == *name).then_some(mismatch))
 }

@@ -54,7 +54,7 @@ use super::{FenceRecord, LocalState, REPORTED_VERSION, ReturningNode, apply, is_
 use crate::allocator::displaced;
 use crate::data::{NamedMount, local_data, named_mounts};
 use crate::mesh::MeshRecord;
-use crate::restore_state::{hold_reason, latest_restore};
+use crate::restore_state::latest_restore;
 use crate::scheduler::constraint::satisfies_constraints;
 use crate::store::{Lease, Store};
 use crate::task_status::status;
@@ -241,7 +241,7 @@ impl Merge {
         // A replacement that waits for this node has the old definition too.
         let is_placed = |it: &Arc<Task>| it.is_active() && it.is_assigned();
         let is_replaced = self.store.tasks_of_slot(task.service, task.slot).any(is_placed);
-        if task.is_active() && is_stateful && !is_replaced && hold_reason(service).is_none() {
+        if task.is_active() && is_stateful && !is_replaced && service.hold().is_none() {
             self.set_hold(task.service, Some(Hold::TaskEnded));
         }
     }
@@ -291,7 +291,7 @@ impl Merge {
                     || written.any(|it| is_on_node(&it.name.into())))
         };
         let is_old =
-            |it: &&Arc<Service>| it.spec_version < self.record.index && hold_reason(it).is_none();
+            |it: &&Arc<Service>| it.spec_version < self.record.index && it.hold().is_none();
         let old = self.store.services().filter(is_old);
         let held = old.filter(|it| is_waiting(it) || is_due_with_other_definition(it));
         let held: Vec<_> = held.map(|it| it.id).collect();
@@ -353,7 +353,7 @@ impl Merge {
         // The start time comes from another clock, and the task gets a new creation time.
         let mut task =
             Task { spec_version: REPORTED_VERSION, not_before: None, ..reported.clone() };
-        task.status = truncate_status(task.status, self.level);
+        task.status = truncate_status(task.status);
         task.status.state = task.status.state.max(TaskState::Assigned);
         if let Some(stopped) =
             self.store.task(task.id).filter(|it| it.desired >= TaskState::Shutdown)
@@ -410,12 +410,12 @@ impl Merge {
             Mode::Replicated { replicas } => replicas,
             Mode::Global | Mode::ReplicatedJob { .. } | Mode::GlobalJob => slots,
         };
-        let is_stopped = hold_reason(service) == Some(Hold::TaskEnded);
+        let is_stopped = service.hold() == Some(&Hold::TaskEnded);
         if is_reconstructed(service) {
             let mut service = Service::clone(service);
             service.spec.mode = mode_of(task, slots);
             self.put(Object::Service(Box::new(service)));
-        } else if hold_reason(service).is_some() && !is_stopped {
+        } else if service.hold().is_some() && !is_stopped {
             // The earlier reason may concern the data.
         } else if task.is_outdated(service)
             || slots > replicas
@@ -564,7 +564,7 @@ impl Merge {
             previous_spec: None,
             spec_version: REPORTED_VERSION,
             ports: task.ports.clone(),
-            update_status: Some(Hold::Rebuilt.encode(self.now)),
+            update_status: Some(Hold::Rebuilt.into_status(self.now)),
             job: mode.is_job().then_some(job),
             vips,
         })
@@ -572,10 +572,10 @@ impl Merge {
 
     /// Holds a service for a reason, or releases it.
     fn set_hold(&mut self, id: ServiceId, reason: Option<Hold>) {
-        let Some(old) = self.store.service(id).filter(|it| hold_reason(it) != reason) else {
+        let Some(old) = self.store.service(id).filter(|it| it.hold() != reason.as_ref()) else {
             return;
         };
-        let update_status = reason.map(|reason| reason.encode(self.now));
+        let update_status = reason.map(|reason| reason.into_status(self.now));
         self.put(Object::Service(Box::new(Service { update_status, ..Service::clone(old) })));
     }
 

@@ -22,7 +22,6 @@ use super::Merge;
 use super::claims::stamp_on;
 use crate::data::mounted_names;
 use crate::restore::resource_object;
-use crate::restore_state::hold_reason;
 
 impl Merge {
     pub(super) fn add_standbys(&mut self, node: NodeId, copies: &[ReportedCopy]) {
@@ -156,7 +155,7 @@ impl Merge {
             }
             for claim in record.claims.iter().filter(|it| it.node == old) {
                 let service = self.claiming_service(claim);
-                if let Some(id) = service.filter(|it| hold_reason(it).is_none()).map(|it| it.id) {
+                if let Some(id) = service.filter(|it| it.hold().is_none()).map(|it| it.id) {
                     self.set_hold(id, Some(Hold::TaskEnded));
                 }
             }

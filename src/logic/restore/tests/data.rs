@@ -58,7 +58,7 @@ fn the_status_lists_a_service_whose_data_was_on_a_removed_node() {
         store.apply(store.index() + 1, &entry);
         let (waiting, remedy) = (status(&store).unwrap().waiting, format!("{name}'"));
         assert!(
-            matches!(&waiting[..], [it] if it.starts_with("web: ") && it.contains("volume release --to") && it.ends_with(&remedy)),
+            matches!(&waiting[..], [it] if it.to_string().starts_with("web: ") && it.to_string().contains("volume release --to") && it.to_string().ends_with(&remedy)),
             "{waiting:?}"
         );
     }

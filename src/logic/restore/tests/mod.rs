@@ -4,8 +4,8 @@ mod data;
 mod moved_copies;
 
 use skep_base::id::{NetworkId, SecretId, ServiceId, TaskId};
+use skep_model::status::Condition;
 use skep_model::status::Hold;
-use skep_model::status::Wait;
 use skep_model::task::{Address, TaskState};
 use skep_model::volume::{self, NodeVolume};
 use skep_model::volume_copy::{Mismatch, Stamp};
@@ -13,7 +13,7 @@ use skep_model::volume_move::{self, Phase, VolumeMove};
 
 use super::*;
 use crate::fixture;
-use crate::restore_state::{hold_reason, latest_restore};
+use crate::restore_state::latest_restore;
 use crate::volume_record::VolumeRecord;
 
 const NOW: Wall = Wall(Span::from_secs(5_000).0);
@@ -91,7 +91,7 @@ fn active(store: &Store) -> Vec<TaskId> {
 }
 
 fn hold(store: &Store) -> Option<Hold> {
-    hold_reason(store.service(WEB).unwrap())
+    store.service(WEB).unwrap().hold().cloned()
 }
 
 fn volume_move(phase: Phase) -> Object {
@@ -142,8 +142,8 @@ fn unknown_task(name: &str, waits: Option<Mismatch>) -> Task {
     let mut task = Task { service, service_name, addresses: Vec::new(), ..task(12, 3) };
     task.spec.container.mounts = vec![fixture::volume(name, &[])];
     if let Some(mismatch) = waits {
-        task.status.message = Wait::Data { name: name.into(), mismatch }.message().to_owned();
-        task.status.set_error(mismatch.explain(&name.into(), "three"));
+        task.status.set_condition(Condition::AwaitsData { name: name.into(), mismatch });
+        task.status.err = mismatch.explain(&name.into(), "three");
     }
     task
 }
@@ -199,8 +199,8 @@ fn a_volume_that_is_gone_is_marked_and_reported_whatever_else_holds_the_service(
         let record = store.volume(&"data".into());
         assert!(record.is_missing(&record.claims[0]), "{order:?}");
         let reason = status(&store).unwrap().held.remove(0).reason;
-        assert!(reason.starts_with(&Hold::Changed.to_string()), "{reason}");
-        assert!(reason.contains("; volume \"data\" is no longer on"), "{reason}");
+        assert!(reason.to_string().starts_with(&Hold::Changed.to_string()), "{reason}");
+        assert!(reason.to_string().contains("; volume \"data\" is no longer on"), "{reason}");
     }
 }
 
@@ -259,7 +259,7 @@ fn a_service_with_a_new_task_on_a_drained_node_is_held() {
     reconnect(&mut store, 3, vec![task(11, 3)]);
     assert_eq!(active(&store), [TaskId::new(11)]);
     let reason = status(&store).unwrap().held.remove(0).reason;
-    assert!(reason.ends_with("which is drained: activate that node first"), "{reason}");
+    assert!(reason.to_string().ends_with("which is drained: activate that node first"), "{reason}");
 }
 
 #[test]

@@ -135,7 +135,8 @@ type Case = (fn(&mut Service), bool);
 fn only_stateless_settled_replicated_services_move() {
     fn update(service: &mut Service, state: UpdateState) {
         let (started, completed, message) = (None, None, String::new());
-        service.update_status = Some(UpdateStatus { state, started, completed, message });
+        service.update_status =
+            Some(UpdateStatus { state, started, completed, message, ..<_>::default() });
     }
     let cases: [Case; 14] = [
         (|_| {}, true),

@@ -1,7 +1,9 @@
 //! Handles the result of an operation: records what it has shown, and continues or ends the job.
 
 use skep_base::time::Time;
+use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
+use skep_model::standby::older_source;
 use skep_model::standby::{FailureKind, NodeAction, Phase, StandbyCommand, Summary};
 
 use super::Tracker;
@@ -47,11 +49,11 @@ impl Tracker {
             let message = failure.describe(cx.leader);
             return OperationError { refused_by: None, kind: FailureKind::Other, message };
         };
-        let message = if kind == FailureKind::OlderSource {
+        let message = if kind == FailureKind::OlderSource && !problem.names.is_empty() {
             // The standby's node knows the holder only by its ID.
-            let holder = self.plan.wanted.holder;
-            let host = node_name(cx.leader.store(), holder);
-            problem.clone().map_text(|text| text.replace(&holder.to_string(), &host))
+            let host = node_name(cx.leader.store(), self.plan.wanted.holder);
+            let older = Vec::from_iter(problem.names.iter().map(DataName::new));
+            older_source(&self.record.name, &host, &older)
         } else {
             failure.describe(cx.leader)
         };

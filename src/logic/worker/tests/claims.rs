@@ -43,7 +43,7 @@ fn assignments(task: &Task, claims: Claims) -> Input {
 fn a_task_record_has_only_the_text_of_its_error() {
     let mut task = fixture::task(1, 1);
     (task.desired, task.status.state) = (TaskState::Running, TaskState::Preparing);
-    task.status.set_error(Mismatch::Missing.explain(&"data".into(), "pi1"));
+    task.status.err = Mismatch::Missing.explain(&"data".into(), "pi1");
     let recovered = RecoveredTask {
         task: task.clone(),
         networks: Vec::new(),
@@ -66,11 +66,15 @@ fn a_task_record_has_only_the_text_of_its_error() {
     });
     let statuses = Vec::from_iter(recorded.map(|task| task.status));
     assert_eq!(statuses.len(), 2);
-    assert!(statuses.iter().all(|status| !status.err.is_empty() && status.problem.is_none()));
+    for status in statuses {
+        let stored = schema::encode(&status, schema::BASE_LEVEL).unwrap();
+        assert!(status.err.has_fields());
+        assert_eq!(schema::decode(&stored.bytes, stored.level), Some(status));
+    }
 }
 
 #[test]
-fn a_status_that_the_store_has_as_text_is_not_reported_again() {
+fn a_status_that_a_store_at_level_13_has_is_not_reported_again() {
     let mut task = fixture::task(1, 1);
     (task.desired, task.status.state) = (TaskState::Running, TaskState::Assigned);
     let mut worker = Worker::new(config(Vec::new(), fence(0)), NOW);
@@ -85,8 +89,9 @@ fn a_status_that_the_store_has_as_text_is_not_reported_again() {
     };
     let outcome = Outcome::AwaitsData { name: "data".into(), mismatch: Mismatch::Missing };
     let (_, status) = report(Input::ActionFinished { task: task.id, outcome }).unwrap();
-    assert_eq!(status.error().names, ["data"]);
-    task.status = TaskStatus { problem: None, ..status };
+    assert_eq!(status.err.names, ["data"]);
+    let stored = schema::encode(&status, 13).unwrap();
+    task.status = schema::decode(&stored.bytes, stored.level).unwrap();
     assert_eq!(report(assignments(&task, Claims::new())), None);
 }
 

@@ -154,7 +154,7 @@ fn task_without_cached_files_waits_and_reports_the_reason() {
     let mut node = Node::boot(&tasks, Contents::new());
     let waiting = node.advance(STARTUP_HOLD);
     assert!(waiting[0].starts_with("waiting for a manager to send secret s1"), "{waiting:?}");
-    assert_eq!(node.worker.tasks()[0].status.err, waiting[0]);
+    assert_eq!(node.worker.tasks()[0].status.err.to_string(), waiting[0]);
     assert_eq!(node.advance(Span::from_secs(3_600)), NONE);
     assert_eq!(node.worker.deadline(), None);
     let locked = |delivery| Delivery { autolock: true, ..delivery };
@@ -163,7 +163,7 @@ fn task_without_cached_files_waits_and_reports_the_reason() {
     assert_eq!(node.assign(false, &[], locked(response)), ["prepare data1"]);
     let status = &node.worker.tasks()[1].status;
     assert_eq!(status.state, TaskState::Rejected);
-    assert!(status.err.starts_with("secret not found: s2"), "{status:?}");
+    assert!(status.err.to_string().starts_with("secret not found: s2"), "{status:?}");
 }
 
 #[test]

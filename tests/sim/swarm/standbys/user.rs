@@ -171,7 +171,8 @@ impl World {
         };
         let mut waiting = store.tasks().filter(|it| self.scenario.standbys && it.is_active());
         waiting.find_map(|task| {
-            let (first, second) = task.status.err.split_once(", but ")?;
+            let error = task.status.err.to_string();
+            let (first, second) = error.split_once(", but ")?;
             let volume = DataName::new(first.split('"').nth(1)?);
             let is_released = self.is_group_released(group_of(&volume));
             let start = MoveCommand::Start { volume, from: node(first), to: node(second) };

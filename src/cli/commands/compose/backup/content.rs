@@ -11,7 +11,7 @@ use skep_model::engine::project_backup::{MANIFEST, SavedService, is_directory_na
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::volume::DataStatus;
 use skep_model::label;
-use skep_model::problem::{Details, Problem, argument};
+use skep_model::problem::{Problem, argument};
 use skep_model::standby::READ_ONLY_BYTES_MAX;
 
 use super::targets::real_name;
@@ -23,7 +23,6 @@ use crate::deploy::spec::{self, SLOT, image_of, key_of};
 use crate::error::{CliError, plain};
 
 /// Why a bind above the folder is left out. The folder itself is still saved.
-const CONTAINS_FOLDER: &str = "it contains the project's folder";
 
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
@@ -50,7 +49,8 @@ pub(super) struct Content {
     configuration: Vec<DataName>,
     pub warnings: Vec<Problem>,
     /// The fields of the reasons in `left_out`.
-    pub details: Details,
+    /// The bind sources in `left_out` that contain the project's folder.
+    parents_of_folder: Vec<DataName>,
     pub bytes: u64,
 }
 
@@ -86,7 +86,7 @@ impl Content {
         included.extend(kept);
         let mut content = Self {
             left_out: state.unclaimed.clone(),
-            details: state.details.clone(),
+            parents_of_folder: Vec::new(),
             ..Self::default()
         };
         content.left_out.retain(|it| !folder.contains(&it.name));
@@ -142,8 +142,8 @@ impl Content {
             let real = mounts::resolve(path);
             if !real.starts_with(mounts::resolve(mount)) {
                 let reason = format!("only the link {name} in a mounted directory leads to it");
-                let reason = self.details.record(Problem::new(reason).about(name));
-                self.leave_out(&DataName::from_path(&real), &reason);
+                let reason = Problem::new(reason).about(name);
+                self.leave_out(&DataName::from_path(&real), reason);
             }
         } else if let Ok(inner) = path.strip_prefix(folder) {
             let is_linked = mounts::resolve(path) != mounts::resolve(folder).join(inner);
@@ -160,8 +160,8 @@ impl Content {
         }
     }
 
-    fn leave_out(&mut self, name: &DataName, reason: &str) {
-        self.left_out.push(LeftOut { name: name.clone(), reason: reason.to_owned() });
+    fn leave_out(&mut self, name: &DataName, reason: impl Into<Problem>) {
+        self.left_out.push(LeftOut::new(name.clone(), reason));
     }
 
     /// Leaves the new backup out of the archive of the folder, and any other that is in the folder.
@@ -182,7 +182,7 @@ impl Content {
 
     /// Whether no archive has this data, on purpose.
     pub(super) fn leaves_out(&self, name: &DataName) -> bool {
-        let is_above_folder = |left_out: &LeftOut| left_out.reason == CONTAINS_FOLDER;
+        let is_above_folder = |left_out: &LeftOut| self.parents_of_folder.contains(&left_out.name);
         self.left_out
             .iter()
             .any(|it| it.name == *name || (it.name.contains(name) && !is_above_folder(it)))
@@ -274,7 +274,8 @@ impl Content {
         for parent in
             Vec::from_iter(names.extract_if(.., |name| name != folder && name.contains(folder)))
         {
-            self.leave_out(&parent, CONTAINS_FOLDER);
+            self.leave_out(&parent, "it contains the project's folder");
+            self.parents_of_folder.push(parent);
         }
         if let Some(inner) =
             self.left_out.iter().find(|it| names.iter().any(|outer| outer.contains(&it.name)))
@@ -288,9 +289,7 @@ impl Content {
             ));
         }
         if !group.problem.is_empty() && !names.is_empty() {
-            return Err(plain(
-                group.details.of(&group.problem).suffixed(". To save the rest, add --exclude"),
-            ));
+            return Err(plain(group.problem.clone().suffixed(". To save the rest, add --exclude")));
         }
         let client = client.on_node(&group.node_id);
         let mut names = without_nested(names, &client)?;

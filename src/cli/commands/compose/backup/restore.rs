@@ -11,7 +11,7 @@ use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::project_backup::{Manifest, SavedData};
 use skep_model::engine::volume::ClusterVolume;
-use skep_model::problem::{Details, Problem, argument};
+use skep_model::problem::{Problem, argument};
 
 use super::files::Staged;
 use super::folder::BackupFolder;
@@ -163,7 +163,7 @@ fn confirm(
 
 /// Says what the backup lacks, and how the restored project differs from the one that was saved.
 fn explain_backup(manifest: &Manifest, ctx: &mut Context) -> Result<(), CliError> {
-    explain_left_out(&mut manifest.left_out.iter(), &Details::default(), "backup", ctx)?;
+    explain_left_out(&mut manifest.left_out.iter(), "backup", ctx)?;
     for SavedData { source, .. } in manifest.data.iter().filter(|data| data.is_earlier_folder) {
         let line = format!("{source} has files that the project's last folder lacked.");
         ctx.print_error(&escape::single_line(&line))?;

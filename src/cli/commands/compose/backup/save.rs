@@ -147,7 +147,7 @@ pub(in crate::commands::compose) fn run(
     warn(content.warnings.iter().chain(&update).cloned(), ctx)?;
     warn(plan.differences.clone(), ctx)?;
     warn(earlier.iter().map(EarlierFolder::kept_warning), ctx)?;
-    explain_left_out(&mut content.left_out.iter(), &content.details, "backup", ctx)?;
+    explain_left_out(&mut content.left_out.iter(), "backup", ctx)?;
     let mut manifest = plan.manifest.clone();
     let progress = &mut ctx.for_progress();
     let saved = signals::deferred(|is_interrupted| {

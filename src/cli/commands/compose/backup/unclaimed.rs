@@ -63,7 +63,7 @@ pub(super) fn add(
             let warning = format!("the backup has {name} only as it is here: {reason}");
             ctx.warn(&Problem::new(warning).about(name).single_line())?;
         } else {
-            state.unclaimed.push(LeftOut { name, reason: reason.to_owned() });
+            state.unclaimed.push(LeftOut::new(name, reason));
         }
     }
     Ok(())

@@ -127,7 +127,7 @@ pub(super) fn check_reachable(
 ) -> Result<(), CliError> {
     let groups = ProjectClient::new(client, project, &[]).state()?.groups;
     let group = groups.iter().find(|it| !it.problem.is_empty() && it.data.iter().any(matches));
-    group.map_or(Ok(()), |group| Err(plain(group.details.of(&group.problem))))
+    group.map_or(Ok(()), |group| Err(plain(group.problem.clone())))
 }
 
 /// Runs a round of each matching standby, so that a failover does not bring back data that the services

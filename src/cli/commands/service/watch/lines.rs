@@ -66,13 +66,13 @@ impl TaskLine {
     ) -> Self {
         let Some(task) = task else { return Self { name, content: Content::Empty, pull: None } };
         let error = if task.verdict.is_up() {
-            task.status.err.as_str()
+            task.status.err.to_string()
         } else {
             latest_error(task, snapshot)
         };
         let state = task.display_state().to_string();
         let content = match state_rank(task) {
-            _ if !error.is_empty() => Content::Error(shorten(error)),
+            _ if !error.is_empty() => Content::Error(shorten(&error)),
             Some(step) => Content::Step(state, step),
             None => Content::Ended(state),
         };

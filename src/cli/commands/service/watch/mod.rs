@@ -206,8 +206,7 @@ impl Watch {
             None => with_error.next_back().map(|task| describe(task, &snapshot.service)),
         };
         self.errors.retain(|error| Some(error) != failure.as_ref());
-        let summary =
-            snapshot.service.details.of(message).prefixed(format!("service {operation} paused: "));
+        let summary = Problem::new(format!("service {operation} paused: {message}"));
         WaitOutcome::Failed(Problem::join([summary].into_iter().chain(failure), "\n"))
     }
 

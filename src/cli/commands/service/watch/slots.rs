@@ -60,10 +60,10 @@ pub(super) fn has_error(task: &ObservedTask) -> bool {
 }
 
 /// The newest error in the task's slot. Empty if there is none.
-pub(super) fn latest_error<'a>(task: &'a ObservedTask, snapshot: &'a ServiceSnapshot) -> &'a str {
+pub(super) fn latest_error(task: &ObservedTask, snapshot: &ServiceSnapshot) -> String {
     let is_in_slot = |other: &&ObservedTask| {
         other.slot == task.slot && (task.slot != 0 || other.node_id == task.node_id)
     };
     let mut slot = snapshot.tasks.iter().filter(is_in_slot).chain([task]);
-    slot.rfind(|it| has_error(it)).map_or("", |it| &it.status.err)
+    slot.rfind(|it| has_error(it)).map_or_default(|it| it.status.err.to_string())
 }

@@ -22,7 +22,7 @@ pub(super) struct TaskErrors {
     /// Tasks that had already ended at the first poll. Their errors predate the command.
     preexisting: Option<BTreeSet<String>>,
     /// When each error was first seen; `None` once it is reported.
-    errors: BTreeMap<String, Option<u64>>,
+    errors: BTreeMap<Problem, Option<u64>>,
 }
 
 impl TaskErrors {

@@ -33,7 +33,7 @@ fn replicated(replicas: u64, states: &[&str]) -> Responses {
         task.desired_state = TaskState::Running;
         match state.strip_prefix("error ") {
             Some(error) => {
-                error.clone_into(&mut task.status.err);
+                task.status.err = error.into();
                 task.status.state = TaskState::Rejected;
             }
             None => task.status.state = TaskState::from_name(state).unwrap(),
@@ -126,7 +126,7 @@ fn a_replacement_task_shows_the_previous_error() {
     let mut before = Task { slot: 1, ..Task::default() };
     before.desired_state = TaskState::Shutdown;
     before.status.state = TaskState::Failed;
-    "task: non-zero exit (3)".clone_into(&mut before.status.err);
+    before.status.err = "task: non-zero exit (3)".into();
     snapshot.tasks.push(before);
     let mut watch = Watch::new("svc");
     watch.poll(0, &snapshot);
@@ -230,7 +230,7 @@ fn creation_times_are_compared_numerically() {
     {
         task.slot = 1;
         task.created_at = format!("2026-11-22T10:00:{created}");
-        error.clone_into(&mut task.status.err);
+        task.status.err = error.into();
     }
     let mut watch = Watch::new("svc");
     watch.poll(0, &snapshot);
@@ -245,7 +245,7 @@ fn a_quiet_wait_reports_each_new_error_once() {
         task.id = task.slot.to_string();
     }
     snapshot.tasks[0].desired_state = TaskState::Shutdown;
-    "no suitable node".clone_into(&mut snapshot.tasks[2].status.err);
+    snapshot.tasks[2].status.err = "no suitable node".into();
     let (mut quiet, mut verbose) = (Watch::new("db"), Watch::new("db"));
     let mut messages = |now, snapshot: &Responses| {
         assert_eq!((quiet.poll(now, snapshot), verbose.poll(now, snapshot)), (None, None));
@@ -254,7 +254,7 @@ fn a_quiet_wait_reports_each_new_error_once() {
     };
     assert_eq!(messages(0, &snapshot), [""; 0]);
     snapshot.tasks[1].status.state = TaskState::Rejected;
-    "disk is full".clone_into(&mut snapshot.tasks[1].status.err);
+    snapshot.tasks[1].status.err = "disk is full".into();
     assert_eq!(messages(200, &snapshot), ["task db.2 was rejected: disk is full"]);
     assert_eq!(messages(2_000, &snapshot), ["task db.3 is pending: no suitable node"]);
     assert_eq!(messages(9_000, &snapshot), [""; 0]);

@@ -291,8 +291,7 @@ impl Progress {
     pub(crate) fn update_failure(&self, service: &Service) -> Option<Problem> {
         let status = service.update_status.as_ref()?;
         let is_rollback = self.is_written && status.state >= UpdateState::RollbackStarted;
-        (status.state == UpdateState::Paused || is_rollback)
-            .then(|| service.details.of(&status.message))
+        (status.state == UpdateState::Paused || is_rollback).then(|| Problem::new(&status.message))
     }
 
     fn slot_failure(

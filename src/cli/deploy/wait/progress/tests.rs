@@ -32,7 +32,8 @@ fn outcomes(restart: &str, snapshots: &[&str]) -> Vec<String> {
                 continue;
             }
             let mut task = Task { id, slot: 1, ..Task::default() };
-            (task.status.state, task.status.err) = (TaskState::from_name(&state).unwrap(), detail);
+            (task.status.state, task.status.err) =
+                (TaskState::from_name(&state).unwrap(), detail.into());
             snapshot.tasks.push(ObservedTask::new(task, None));
         }
         progress.step(second.parse::<u64>().unwrap() * 1_000, &service, &snapshot);
@@ -113,7 +114,7 @@ fn a_task_on_a_down_node_gets_a_remedy_until_it_has_a_replacement() {
     };
     for (tasks, end) in [(vec![task("2")], "drain pi2'"), (vec![task("2"), task("")], "is down")] {
         let tasks = observe(tasks, std::slice::from_ref(&node));
-        assert!(tasks[0].status.err.ends_with(end), "{}", tasks[0].status.err);
+        assert!(tasks[0].status.err.to_string().ends_with(end), "{}", tasks[0].status.err);
     }
 }
 

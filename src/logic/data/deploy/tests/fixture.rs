@@ -198,7 +198,7 @@ impl World {
             ["unmerged", name] => self.unmerged.push(node(name).id),
             ["held", _] => {
                 Arc::make_mut(&mut self.view.services[0]).update_status =
-                    Some(Hold::Changed.encode(Wall(0)))
+                    Some(Hold::Changed.into_status(Wall(0)))
             }
             ["runs", name, ref words @ ..] => self.add_service(name, words),
             [
@@ -302,7 +302,7 @@ pub(super) fn deploy(file: &str, facts: &str) -> Outcome {
         let plan = planner.deploy(specs, context);
         let errors = plan.services.iter().flat_map(|it| &it.errors).map(|it| format!("E {it}"));
         let warnings = plan.services.iter().flat_map(|it| &it.warnings).map(|it| format!("W {it}"));
-        let notes = plan.services.iter().map(|it| it.note.clone()).filter(|it| !it.is_empty());
+        let notes = plan.services.iter().map(|it| it.note.to_string()).filter(|it| !it.is_empty());
         Outcome { notes: notes.collect(), messages: errors.chain(warnings).collect(), plan }
     })
 }

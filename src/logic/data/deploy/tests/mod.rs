@@ -23,7 +23,7 @@ impl Outcome {
 fn a_refusal_records_its_remedy_and_its_names() {
     let plan = deploy("a v w", "claim v n2 a, claim w n3 a").plan;
     let service = &plan.services[0];
-    let problem = service.details.of(&service.errors[0]);
+    let problem = &service.errors[0];
     assert_eq!(
         problem.cause,
         "volume \"v\" is on n2 and volume \"w\" on n3, but they must be on one node"
@@ -446,7 +446,8 @@ fn a_skipped_service_refuses_a_deploy_only_for_data_that_the_deploy_creates() {
         ("a typo, b typo:/b skipped", true),
     ] {
         let services = deploy(file, facts).plan.services;
-        let errors = Vec::from_iter(services.into_iter().flat_map(|it| it.errors)).concat();
+        let errors =
+            String::from_iter(services.iter().flat_map(|it| &it.errors).map(|it| it.to_string()));
         assert_eq!(errors.contains("would start empty"), is_refused, "{file}: {errors}");
     }
 }
