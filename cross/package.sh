@@ -37,7 +37,7 @@ build_archive() {
 }
 
 build_deb() {
-  local root=$work/deb share=$work/deb/usr/share kib level
+  local root=$work/deb share=$work/deb/usr/share kib constant value
   install -D -m 755 "$binary" "$root/usr/bin/skep"
   install -D -m 644 "$completions/skep.bash" "$share/bash-completion/completions/skep"
   install -D -m 644 "$completions/skep.zsh" "$share/zsh/vendor-completions/_skep"
@@ -46,8 +46,10 @@ build_deb() {
   cat "$top/LICENSE" "$licences" >"$share/doc/skep/copyright"
   install -D -m 755 -t "$root/DEBIAN" "$top"/cross/deb/{preinst,postinst,prerm}
   # A cross-compiled binary cannot report its own level here.
-  level=$(grep -oP 'const FEATURE_LEVEL: u32 = \K[0-9]+' "$top/src/base/encoding/mod.rs")
-  sed -i "s/@FEATURE_LEVEL@/$level/" "$root/DEBIAN/preinst"
+  for constant in FEATURE_LEVEL OLDEST_LEVEL OLDEST_RELEASE; do
+    value=$(grep -oP "const $constant: \\S+ = \"?\\K[0-9.]+" "$top/src/base/encoding/mod.rs")
+    sed -i "s/@$constant@/$value/" "$root/DEBIAN/preinst"
+  done
   (cd "$root" && find usr -type f | sort | xargs md5sum >DEBIAN/md5sums)
   # Not du, whose result depends on the file system.
   kib=$(($(find "$root/usr" -type f -exec cat {} + | wc -c) / 1024 + 1))

@@ -163,8 +163,9 @@ stage_dashboard() { tests/long/dashboard/run.sh; }
 # Docker's CLI in three versions, the Python SDK, Prometheus, Traefik and Ansible, on three nodes.
 stage_clients() { tests/long/clients/run.sh; }
 
-# Rolling upgrades from each released commit, and rollbacks to it. Run this after any change of a format.
-# RELEASES selects commits, each with an optional prebuilt binary: RELEASES="c287b62e=/path/to/skep".
+# Rolling upgrades from the previous release and rollbacks to it, and the direct upgrade from an older
+# one. Run this after any change of a format.
+# RELEASES selects commits, each with an optional prebuilt binary: RELEASES="8d3888f2=/path/to/skep".
 stage_upgrade() {
   local releases
   read -ra releases <<<"${RELEASES:-}"

@@ -188,27 +188,6 @@ fn from_command_error(error: &CommandError) -> ApiError {
 mod tests {
     use super::*;
 
-    /// Released CLIs still decide by these messages.
-    #[test]
-    fn codes_agree_with_the_released_messages() {
-        for failure in [
-            RequestError::NoSwarm,
-            RequestError::NotInSwarm,
-            RequestError::NotManager,
-            RequestError::AlreadySwarm,
-            RequestError::Joining,
-            RequestError::Locked,
-            RequestError::LockedLeave,
-            RequestError::LastManager,
-            RequestError::Manager(String::new()),
-            RequestError::NoQuorum(CommandError::NotLeader { leader: None }, Problem::default()),
-            RequestError::NoQuorum(CommandError::Unavailable, Problem::default()),
-        ] {
-            let error = ApiError::from(failure);
-            assert_eq!(error.code, ErrorCode::decode("", &error.to_string()), "{error}");
-        }
-    }
-
     #[test]
     fn statuses_and_texts_are_dockers() {
         let taken = CommandError::Conflict("name conflicts with an existing object".into());

@@ -33,12 +33,12 @@ impl<'a> ApiRequest<'a> {
         self.header("User-Agent").starts_with("skep/")
     }
 
-    /// The feature level of skep's own CLI, which sends none up to level 9.
+    /// The feature level of skep's own CLI. It is 0 for the releases that send none.
     pub(crate) fn client_level(&self) -> u32 {
         self.header("User-Agent")
             .split_once(" level/")
             .and_then(|it| it.1.parse().ok())
-            .unwrap_or(9)
+            .unwrap_or(0)
     }
 
     /// Whether the client sees the cluster as one host. skep's own CLI asks each node itself.

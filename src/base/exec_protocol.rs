@@ -22,13 +22,8 @@ pub const ATTACH_SOCKET: &str = "attach.sock";
 /// The OCI process spec in the shim's directory.
 pub const PROCESS_FILE: &str = "process.json";
 
-/// Where a container has skep's own binary, for `--init` and for attaching to a one-off task.
+/// Where a container has skep's own binary, for `--init`.
 pub const INIT_PATH: &str = "/sbin/docker-init";
-
-/// The flags of that binary for `shim::attach`. The CLI sends the last two, so they are frozen.
-pub const FLAG_AWAIT: &str = "--await-attach";
-pub const FLAG_ATTACH: &str = "--attach";
-pub const FLAG_START: &str = "--start";
 
 /// With this flag, that binary exits at once.
 pub const FLAG_EXIT: &str = "--exit";

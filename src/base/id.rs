@@ -171,10 +171,6 @@ const HEX_RANGE: Range<u128> = 1 << (HEX_BITS - 4)..15 << (HEX_BITS - 4);
 /// A task's ID is also its container's, and some Docker clients accept only hexadecimal ones. A
 /// hexadecimal ID is still a number in base 36, but has only the digits `0` to `f`.
 impl TaskId {
-    /// The feature level from which new tasks have hexadecimal IDs. Older releases would derive
-    /// other successors from them.
-    pub const HEXADECIMAL_LEVEL: u32 = 10;
-
     /// A hexadecimal ID from 128 random bits.
     #[must_use]
     pub fn hexadecimal(bits: u128) -> Self {

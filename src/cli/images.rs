@@ -11,7 +11,7 @@ use crate::args::image::Pull;
 use crate::client::{Client, Payload, encode, nodes};
 use crate::context::{Context, Destination};
 use crate::credentials::registry_auth;
-use crate::error::{CliError, ignore_not_found, report};
+use crate::error::{CliError, report};
 use crate::output::pull_progress;
 
 /// The image that each node builds from its own skep binary. It differs between nodes, so it is
@@ -264,8 +264,7 @@ pub(crate) fn move_tags(images: &BTreeSet<&str>, ctx: &Context) {
 
 /// Gives the tag of `pinned` to that image on a node, or removes the tag if the node lacks the image.
 pub(crate) fn move_tag(node: &Client, pinned: &str) -> Result<(), CliError> {
-    // Release 0.8.0 lacks the route.
-    ignore_not_found(node.post_empty(&format!("/skep/pinned-tag?image={}", encode(pinned))))
+    node.post_empty(&format!("/skep/pinned-tag?image={}", encode(pinned))).map(drop)
 }
 
 /// Downloads an image from a registry.

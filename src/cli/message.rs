@@ -1,7 +1,7 @@
 //! Prepares a [`Problem`] for the user: it gets the names in the Compose file, and an error gets
 //! its remedy on a line of its own.
 //!
-//! Only the fields of a problem decide this, so a message from an older daemon is printed as it is.
+//! Only the fields of a problem decide this, so a message without fields is printed as it is.
 //! Commands and indented lines never change, because the user pastes them.
 
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ impl Names {
         for text in [&mut fields.cause].into_iter().chain(words) {
             let lines = text.split('\n').enumerate().map(|(number, line)| {
                 let is_indented = number > 0 && line.starts_with(' ');
-                // Quoted text may be a command that no field marks, as in a message of an older node.
+                // Quoted text may be a command that no field marks, as in the stored error of a task.
                 let unchanged = if is_indented { Some(0) } else { line.find(" '") };
                 let (words, rest) = line.split_at(unchanged.unwrap_or(line.len()));
                 self.replace(words, &fields.names) + rest

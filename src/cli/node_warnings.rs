@@ -95,9 +95,6 @@ pub(super) fn add_to_json(client: &Client, documents: &mut [String]) -> Result<(
     for (json, response) in asked.into_iter().zip(responses) {
         let texts: Vec<String> = match response {
             Ok(response) => response.warnings.into_iter().map(|it| it.text.to_string()).collect(),
-            Err(error) if error.is_not_found() => {
-                vec!["this node runs an older release: run 'skep info' on it".to_owned()]
-            }
             Err(_) => vec!["this node does not respond: run 'skep check --cluster'".to_owned()],
         };
         // Appended as text, which keeps the order of the other fields.
@@ -125,11 +122,7 @@ pub(super) fn report_service(ctx: &mut Context, id: &str, detached: bool) -> Res
 
 /// The warning of a node whose data root keeps tasks from starting.
 fn data_root_warning(node: &Client, timeout_secs: u64) -> Result<Option<Warning>, CliError> {
-    match fetch(node, timeout_secs) {
-        // An older release has no warnings.
-        Err(error) if error.is_not_found() => Ok(None),
-        response => Ok(response?.warnings.into_iter().find(|it| it.kind == KIND_DATA_ROOT)),
-    }
+    Ok(fetch(node, timeout_secs)?.warnings.into_iter().find(|it| it.kind == KIND_DATA_ROOT))
 }
 
 /// Whether a node reports a data root that is read-only or on an overlay. `node` is its name or ID.
@@ -176,7 +169,6 @@ pub(super) fn check_can_restart<'a>(
 pub(super) fn report_setup(ctx: &mut Context) -> Result<(), CliError> {
     let response = ctx.client.get_within("/skep/warnings?setup=1", SETUP_TIMEOUT_SECS);
     let NodeWarnings { warnings, .. } = response.unwrap_or_default();
-    // An older daemon ignores the parameter, and sends its other warnings.
     let mut advice = warnings.iter().filter(|warning| warning.kind == KIND_SETUP);
     advice.try_for_each(|warning| ctx.warn(&sanitize_problem(warning.text.clone())))
 }
@@ -184,7 +176,7 @@ pub(super) fn report_setup(ctx: &mut Context) -> Result<(), CliError> {
 /// A warning, and the nodes that have it, as in `node pi1`.
 pub(super) struct Finding {
     pub problem: Problem,
-    /// Why a published port is closed. It is empty for other findings, and from an older node.
+    /// Why a published port is closed. It is empty for other findings.
     pub reason: Problem,
     pub nodes: String,
     /// The services with a task on such a node, if the warning is about one of their ports.
@@ -340,8 +332,7 @@ fn relevant(
         "no confirmation yet that the published ports are open; run 'skep check --cluster'";
     let (is_confirmed, warnings) = match response {
         Ok(response) => (is_applied(&response, ports), response.warnings),
-        // An older release cannot confirm anything, and `skep check --cluster` says so.
-        Err(error) => (ports.is_empty() || error.is_not_found(), Vec::new()),
+        Err(_) => (ports.is_empty(), Vec::new()),
     };
     let warnings = warnings.into_iter().filter(|it| match it.kind.as_str() {
         KIND_PORT => ports.contains(&it.port),

@@ -19,6 +19,7 @@
 //! discovery                  gossip
 //! rpc                        connections to other nodes
 //! executor                   the worker: containers, health checks, the proxy
+//! upgrade_guard              refuses an upgrade that skips a release
 //! defects                    warns of data that is read-only or in memory
 //! host, config, storage      this host's components, its configuration and its state files
 //! images                     fetches the images of tasks
@@ -62,6 +63,7 @@ mod sink;
 mod site;
 pub mod status;
 mod storage;
+mod upgrade_guard;
 
 use std::io;
 use std::net::TcpListener;
@@ -143,7 +145,9 @@ fn serve(config: &Config, start_api: StartApi, start_metrics: StartMetrics) -> R
     log_err!(warn, skep_os::process::raise_nofile_limit(), "cannot raise the limit of open files");
     skep_os::code_lock::lock_used_code();
     lifecycle::signals::block().or_fatal("cannot block signals")?;
+    upgrade_guard::check_host(options)?;
     let host = Arc::new(Host::open(config)?);
+    upgrade_guard::finish_host(&host.data);
     let mut metrics_listener = bind_metrics(options)?;
     let (sender, events) = async_channel::bounded(EVENTS_MAX);
     lifecycle::signals::watch(sender.clone()).or_fatal("cannot wait for signals")?;

@@ -6,7 +6,7 @@
 //! [`Dataplane::set_routes`] takes the full table and sends the difference.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +116,27 @@ struct ProxyConnection {
     errors: Vec<PortError>,
     /// The node credentials last sent to the proxy.
     identity: Option<Identity>,
+}
+
+/// The build name of the exec root's proxy, which starts with the version of its release. `None` if
+/// no proxy responds within `timeout`.
+#[must_use]
+pub fn running_build(exec_root: &Path, timeout: Duration) -> Option<String> {
+    let (_channel, welcome) = greet(exec_root, "", Deadline::after(timeout)).ok()?;
+    Some(welcome.build)
+}
+
+fn greet(
+    exec_root: &Path,
+    build: &str,
+    deadline: Deadline,
+) -> Result<(Channel, Welcome), ControlError> {
+    let channel = Channel::connect(&exec_root.join(SOCKET_NAME))?;
+    channel.send(&Message::Hello(Hello { build: build.to_owned() }), deadline)?;
+    match channel.recv(deadline)?.message {
+        Message::Welcome(welcome) => Ok((channel, welcome)),
+        other => Err(ControlError::Unexpected(format!("{other:?}"))),
+    }
 }
 
 impl Dataplane {
@@ -306,18 +327,8 @@ impl Dataplane {
     }
 
     fn handshake(&self, deadline: Deadline) -> Result<ProxyConnection, ControlError> {
-        let channel = Channel::connect(&self.config.exec_root.join(SOCKET_NAME))?;
-        channel.send(&Message::Hello(Hello { build: self.config.build.clone() }), deadline)?;
-        match channel.recv(deadline)?.message {
-            Message::Welcome(welcome) => Ok(ProxyConnection {
-                channel,
-                welcome,
-                acked: None,
-                errors: Vec::new(),
-                identity: None,
-            }),
-            other => Err(ControlError::Unexpected(format!("{other:?}"))),
-        }
+        let (channel, welcome) = greet(&self.config.exec_root, &self.config.build, deadline)?;
+        Ok(ProxyConnection { channel, welcome, acked: None, errors: Vec::new(), identity: None })
     }
 
     /// Runs `skep proxy --detach`, which returns when the proxy listens.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{
     ClusterId, ConfigId, NetworkId, NodeId, ResourceId, SecretId, ServiceId, TaskId,
 };
@@ -115,7 +116,7 @@ pub(crate) fn cluster(task_history_limit: i64) -> Cluster {
         pools: Vec::new(),
         subnet_prefix: 24,
         epoch: 1,
-        feature_level: 1,
+        feature_level: OLDEST_LEVEL,
         rebalance: false,
         floating_ip: None,
         managers: 0,

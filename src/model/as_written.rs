@@ -2,9 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The feature level from which objects store an [`AsWritten`].
-pub const AS_WRITTEN_LEVEL: u32 = 4;
-
 /// A JSON patch that turns an object's normalised spec back into the one that the client wrote.
 /// Empty if the two are the same. `api::convert::as_written` defines the format.
 ///

@@ -1,6 +1,7 @@
 //! The cluster object, which holds the cluster-wide settings.
 
 use serde::{Deserialize, Serialize};
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::encoding::schema::{Advisory, Since};
 use skep_base::id::ClusterId;
 use skep_base::time::Span;
@@ -11,9 +12,6 @@ use super::network::Subnet;
 use super::node::Availability;
 use super::object::Meta;
 use super::service::Labels;
-
-/// The feature level that [`Cluster::managers`] needs.
-pub const MANAGERS_LEVEL: u32 = 13;
 
 /// The highest [`Cluster::managers`]. A higher number is refused.
 pub const KEPT_MANAGERS_MAX: u8 = 9;
@@ -89,6 +87,13 @@ pub struct ClusterSpec {
 }
 
 impl Cluster {
+    /// The level at which managers write. An older store rises to [`OLDEST_LEVEL`] with the first
+    /// step of its leader, and no request has to wait for that.
+    #[must_use]
+    pub fn writable_level(&self) -> u32 {
+        self.feature_level.max(OLDEST_LEVEL)
+    }
+
     /// The user-editable settings.
     #[must_use]
     pub fn spec(&self) -> ClusterSpec {

@@ -12,9 +12,6 @@ use super::service::{Labels, Mode, Service, ServiceSpec};
 use super::task::{Task, TaskState};
 use crate::label;
 
-/// The feature level that the cluster and the container's node need.
-pub const LEVEL: u32 = 11;
-
 /// What the managers have decided about the container of a task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerStanding {
@@ -42,8 +39,8 @@ impl ServiceSpec {
         let container = &self.task.container;
         self.kind().is_compose()
             && self.schedule.is_none()
-            && !self.deployment.auto_remove
-            // The `compose run` of a released CLI runs only once.
+&& !self.deployment.auto_remove
+// Such a stored job cannot start again.
             && !container.options.await_attach
     }
 

@@ -26,9 +26,6 @@ const VERSION: u16 = 1;
 /// The default and shortest period: the interval at which sessions ping.
 pub const HEARTBEAT_MIN: Span = Span::from_millis(400);
 
-/// The feature level that metered workers need.
-pub const METERED_LEVEL: u32 = 13;
-
 /// The shortest period at which outbound-only workers are metered.
 const METERED_HEARTBEAT_MIN: Span = Span::from_secs(5);
 
@@ -76,12 +73,11 @@ impl Dispatcher {
         (self.heartbeat >= METERED_HEARTBEAT_MIN).then(|| self.heartbeat.min(PING_INTERVAL_MAX))
     }
 
-    /// The ping interval of `node`, if it is a metered worker. It and all managers must support that.
+    /// The ping interval of `node`, if it is a metered worker.
     #[must_use]
-    pub fn ping_interval_of(self, node: &Node, cluster_level: u32) -> Option<Span> {
+    pub fn ping_interval_of(self, node: &Node) -> Option<Span> {
         node.description.outbound_only?;
-        let level = cluster_level.min(node.description.feature_level?);
-        self.metered_ping_interval().filter(|_| level >= METERED_LEVEL)
+        self.metered_ping_interval()
     }
 
     /// How much later than other nodes a silent metered worker is Down, if there are such workers.

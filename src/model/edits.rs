@@ -36,15 +36,9 @@ impl Edits {
         if ours.digest == theirs.digest {
             return edits;
         }
-        // A node of release 0.9.0 reports only the digest of the whole bind.
-        let has_entries = [ours, theirs].into_iter().chain(baseline).all(Fingerprint::has_entries);
-        let paths = if has_entries { differing_paths(ours, theirs) } else { vec![""] };
-        for path in paths {
+        for path in differing_paths(ours, theirs) {
             let is_unchanged = |copy: &Fingerprint| {
-                baseline.is_some_and(|baseline| match has_entries {
-                    true => subtree(copy, path).eq(subtree(baseline, path)),
-                    false => copy.digest == baseline.digest,
-                })
+                baseline.is_some_and(|baseline| subtree(copy, path).eq(subtree(baseline, path)))
             };
             let list = if is_unchanged(theirs) {
                 &mut edits.ours

@@ -1,8 +1,6 @@
 //! Codes for the API errors that a client must distinguish from others with the same status.
 //!
 //! Every error response has its code in [`HEADER`], so its status and message remain Docker's.
-//! Releases up to 0.7.0 send no code. [`ErrorCode::decode`] is the only function that interprets
-//! their messages.
 
 use crate::problem::Problem;
 
@@ -27,7 +25,7 @@ crate::named_enum! {
         /// The update is based on a stale version.
         OutOfSequence = "out-of-sequence",
         AlreadyExists = "already-exists",
-        /// The node does not know the route or the call, as in an older release.
+        /// The node does not know the route or the call, because it runs the previous release.
         UnknownRoute = "unknown-route",
         /// The container exists, but the path in it does not.
         FileNotFound = "file-not-found",
@@ -42,36 +40,7 @@ crate::named_enum! {
     }
 }
 
-/// Fragments of the messages of releases up to 0.7.0. The first match wins.
-const RELEASED_TEXTS: [(ErrorCode, &str); 16] = [
-    (ErrorCode::FileNotFound, "Could not find the file "),
-    (ErrorCode::NoLeader, "The swarm does not have a leader"),
-    (ErrorCode::NotManager, "Worker nodes can't be used"),
-    (ErrorCode::NotInSwarm, "not a swarm manager"),
-    (ErrorCode::NotInSwarm, "not part of a swarm"),
-    (ErrorCode::AlreadyInSwarm, "already part of a swarm"),
-    (ErrorCode::Locked, "needs to be unlocked"),
-    (ErrorCode::NeedsForce, "`--force`"),
-    (ErrorCode::AmbiguousAddress, "could not choose an IP address to advertise"),
-    (ErrorCode::OutOfSequence, "update out of sequence"),
-    (ErrorCode::LoadedImage, "the image was loaded, and is not in a registry"),
-    (ErrorCode::PullDenied, "pull access denied"),
-    (ErrorCode::RateLimited, "the registry answered 429"),
-    (ErrorCode::AlreadyExists, " already exists"),
-    (ErrorCode::UnknownRoute, "page not found"),
-    (ErrorCode::UnknownRoute, "it runs an older release"),
-];
-
 impl ErrorCode {
-    /// The code of a daemon's error. The message counts only if the daemon has sent no name.
-    #[must_use]
-    pub fn decode(name: &str, message: &str) -> Self {
-        if !name.is_empty() {
-            return Self::from_name(name).unwrap_or_default();
-        }
-        RELEASED_TEXTS.iter().find(|it| message.contains(it.1)).map_or(Self::Other, |it| it.0)
-    }
-
     #[must_use]
     pub fn error(self, problem: impl Into<Problem>) -> CodedError {
         CodedError { code: self, problem: problem.into() }
@@ -113,25 +82,5 @@ impl From<CodedError> for String {
 impl From<CodedError> for Problem {
     fn from(error: CodedError) -> Self {
         error.problem
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_message_decides_only_if_the_daemon_sends_no_code() {
-        let table = include_str!("../../tests/data/released-errors.tsv");
-        let rows: Vec<_> = table.lines().map(|line| line.split_once('\t').unwrap()).collect();
-        for (name, message) in &rows {
-            assert_eq!(ErrorCode::decode("", message).as_str(), *name, "{message}");
-            assert_eq!(ErrorCode::decode(name, "a new wording").as_str(), *name);
-            assert_eq!(ErrorCode::decode("other", message), ErrorCode::Other);
-            assert_eq!(ErrorCode::decode("a-later-code", message), ErrorCode::Other);
-        }
-        for (_, fragment) in RELEASED_TEXTS {
-            assert!(rows.iter().any(|it| it.1.contains(fragment)), "no row has {fragment:?}");
-        }
     }
 }

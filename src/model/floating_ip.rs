@@ -6,9 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::network::Subnet;
 
-/// The feature level that introduced the floating IP.
-pub const LEVEL: u32 = 6;
-
 /// An Ethernet address.
 pub type Mac = [u8; 6];
 

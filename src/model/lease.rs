@@ -24,12 +24,6 @@ use skep_base::time::Span;
 use super::service::{OnDisconnect, TaskSpec};
 use super::task::{LEASE, LEASE_GRACE_MAX, LEASE_GRACE_SHIM, LEASE_MARGIN, Task};
 
-/// The feature level that an extended lease needs.
-pub const EXTENDED_LEVEL: u32 = 11;
-
-/// The feature level at which scheduled runs get an extended lease.
-pub const RUN_LEVEL: u32 = 13;
-
 /// How long a scheduled run continues without a leader. That covers a paused VM, and an election.
 pub const RUN_STOP_AFTER: Span = Span::from_secs(15);
 

@@ -155,8 +155,8 @@ pub struct NodeDescription {
     /// IPv4 networks to which the node has its own routes, excluding this cluster's; at most
     /// [`ROUTES_MAX`]. New networks avoid them.
     pub routes: Vec<Subnet>,
-    /// The highest feature level that its release supports. The store has `None` while the node or
-    /// the cluster is at level 1.
+    /// The highest feature level that its release supports. The store has `None` until the node's
+    /// first session, and for a node of release 0.1.0.
     #[serde(with = "Advisory::<2>")]
     pub feature_level: Option<u32>,
     /// Its named volumes, sorted by name; at most [`NODE_VOLUMES_MAX`]. `None` if the

@@ -23,12 +23,6 @@ use crate::label;
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
 
-/// The feature level from which the leader writes records.
-pub const LEVEL: u32 = 12;
-
-/// The feature level from which a record has [`ProjectRecord::history`].
-pub const HISTORY_LEVEL: u32 = 13;
-
 /// The most records. A further one replaces the one that [`evicted`] names.
 pub const RECORDS_MAX: usize = 256;
 

@@ -6,9 +6,6 @@
 use serde::{Deserialize, Serialize};
 use skep_base::time::Span;
 
-/// The feature level from which the managers know revisions.
-pub const LEVEL: u32 = 13;
-
 /// The shortest delay of an automatic failover while a revision may need a restore point. A promotion
 /// deletes that point, so the data's node gets the time for a reboot.
 pub const FAILOVER_DELAY_MIN: Span = Span::from_secs(300);

@@ -13,41 +13,13 @@ use skep_base::time::{Span, Wall};
 use super::engine::state::StandbyState;
 use super::restore_point::Reason;
 use super::service::Labels;
-use super::standby_history::{self, History, HistoryAction, HistoryEvent, HistoryPolicy};
+use super::standby_history::{History, HistoryAction, HistoryEvent, HistoryPolicy};
 use super::volume_copy::Stamp;
 use crate::data_name::DataName;
 use crate::problem::Problem;
 
 /// The kind of the store resources that hold a [`Standby`]. Their name is the standby's id.
 pub const RESOURCE_KIND: &str = "volume-standby";
-
-/// The feature level that the cluster and both nodes need.
-pub const LEVEL: u32 = 9;
-
-/// The feature level from which a standby can leave data out.
-pub const EXCLUSION_LEVEL: u32 = 11;
-
-/// The feature level that the cluster and the nodes need for a [`PromotionKind`] other than `Plain`.
-pub const PROMOTION_KIND_LEVEL: u32 = 11;
-
-/// The feature level from which a standby writes compact undo logs.
-pub const COMPACT_LOG_LEVEL: u32 = 11;
-
-/// The feature level from which the nodes compare their files in slices between the rounds.
-pub const SLICE_LEVEL: u32 = 13;
-
-/// The feature level from which the store keeps [`Standby::error_kind`].
-pub const ERROR_KIND_LEVEL: u32 = 12;
-
-/// The feature level that [`Settings::start_alone_after`] needs.
-pub const START_ALONE_LEVEL: u32 = 12;
-
-/// The feature level that a node needs for [`NodeAction::CheckDestination`], and the cluster for
-/// [`FailureKind::Destination`].
-pub const DESTINATION_LEVEL: u32 = 13;
-
-/// The feature level from which a removal carries what the user has [`Observed`].
-pub const OBSERVED_LEVEL: u32 = 13;
 
 /// The highest [`Settings::max_pause`]. A higher one is refused.
 pub const PAUSE_SECS_MAX: u64 = 20;
@@ -94,7 +66,7 @@ pub struct Standby {
     /// Of the promotion in progress.
     #[serde(with = "Since::<11>")]
     pub promotion: PromotionKind,
-    /// Of [`Self::error`], unless that was stored below [`ERROR_KIND_LEVEL`].
+    /// Of [`Self::error`], unless that was stored below feature level 12.
     #[serde(with = "Since::<12>")]
     pub error_kind: Option<FailureKind>,
     /// The data of a project, whose groups the rounds copy too while they are on the holder.
@@ -125,15 +97,6 @@ crate::named_enum! {
 }
 
 impl FailureKind {
-    /// The feature level from which the store keeps this kind.
-    pub const fn level(self) -> u32 {
-        match self {
-            Self::History => standby_history::LEVEL,
-            Self::Destination => DESTINATION_LEVEL,
-            _ => ERROR_KIND_LEVEL,
-        }
-    }
-
     /// Whether only the user can decide which node's files are right.
     #[must_use]
     pub const fn needs_choice(self) -> bool {
@@ -325,8 +288,7 @@ pub enum NodeAction {
     /// Refused only if nothing was changed.
     ApplyRestore,
     Discard,
-    /// Makes the next round compare all files. This action and the later ones need
-    /// [`PROMOTION_KIND_LEVEL`].
+    /// Makes the next round compare all files.
     RequireComparison,
     /// Makes what is left of a damaged copy pass `CheckCopy`.
     AcceptDamage,
@@ -340,10 +302,9 @@ pub enum NodeAction {
     ReuseFiles {
         written: u64,
     },
-    /// Refused unless the disks of the bind sources could take the present copy. Needs
-    /// [`DESTINATION_LEVEL`].
+    /// Refused unless the disks of the bind sources could take the present copy.
     CheckDestination,
-    /// Continues the comparison of all files for this long. Both actions need [`SLICE_LEVEL`].
+    /// Continues the comparison of all files for this long.
     SendSlice(Span),
     ReceiveSlice,
     /// Needs [`standby_history::LEVEL`].
@@ -630,8 +591,7 @@ impl Standby {
         }
     }
 
-    /// The payload of the store resource. An error with fields makes it need their
-    /// [level](problem::LEVEL).
+    /// The payload of the store resource.
     ///
     /// # Errors
     /// When the record is too large.

@@ -215,7 +215,7 @@ impl Task {
     /// The lowest feature level at which a node can run the task.
     #[must_use]
     pub fn required_level(&self) -> u32 {
-        skep_base::encoding::schema::required_level(self).max(self.spec.container.implicit_level())
+        skep_base::encoding::schema::required_level(self)
     }
 
     /// Like [`TaskSpec::takes_service_addresses`], but also true for a sole replica.

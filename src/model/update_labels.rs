@@ -9,9 +9,6 @@ use super::image::digest::Digest;
 use super::service::Labels;
 use crate::label;
 
-/// The feature level from which the leader knows these labels.
-pub const LEVEL: u32 = 11;
-
 pub(crate) const PREFIX: &str = "skep.update.";
 
 const DISABLED: &str = "skep.update.disabled";

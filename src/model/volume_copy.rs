@@ -19,12 +19,6 @@ use skep_base::encoding::schema::Since;
 use crate::data_name::DataName;
 use crate::problem::{Problem, argument};
 
-/// The feature level from which claims name a copy, and cover bind mounts.
-pub const LEVEL: u32 = 7;
-
-/// The feature level from which bind sources have stamps, and can move.
-pub const BIND_LEVEL: u32 = 11;
-
 /// Stands for the name of a node in the errors that the node returns itself.
 pub const THIS_NODE: &str = "this node";
 
@@ -35,7 +29,7 @@ const REMOVED_MAX: usize = 64;
 /// The identity of one copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// 0 if the node cannot store an ID, or runs an older release.
+    /// 0 if the node cannot store an ID.
     pub id: u64,
     /// 0 until a service claims the copy.
     pub generation: u64,

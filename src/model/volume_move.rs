@@ -11,9 +11,6 @@ use crate::problem::Problem;
 /// The kind of the store resources that hold a [`VolumeMove`]. Their name is the move's id.
 pub const RESOURCE_KIND: &str = "volume-move";
 
-/// The feature level that the cluster and both nodes need.
-pub const LEVEL: u32 = 5;
-
 /// The most unfinished moves. A further one is refused.
 pub const MOVES_MAX: usize = 512;
 
@@ -145,8 +142,7 @@ impl VolumeMove {
             .about(volume)
     }
 
-    /// The payload of the store resource. An error with fields makes it need their
-    /// [level](problem::LEVEL).
+    /// The payload of the store resource.
     ///
     /// # Errors
     /// When the record is too large.

@@ -10,10 +10,10 @@ use std::process::{Command, ExitCode};
 use nix::errno::Errno;
 use nix::libc;
 use nix::unistd::Pid;
-use skep_base::exec_protocol::{FLAG_ATTACH, FLAG_AWAIT, FLAG_EXIT, FLAG_START};
+use skep_base::exec_protocol::FLAG_EXIT;
 
 use super::container::errno;
-use super::{attach, reap};
+use super::reap;
 
 /// The shell's exit codes for "not found" and "not executable".
 const NOT_FOUND: u8 = 127;
@@ -29,12 +29,8 @@ type Signals = u64;
 /// Runs `docker-init -- PROGRAM ARGS…`. `args` excludes the program name.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
-    match args.peek().and_then(|flag| flag.to_str()) {
-        Some(FLAG_AWAIT) => return attach::await_client(args.skip(1)),
-        Some(FLAG_ATTACH) => return attach::start_program(true),
-        Some(FLAG_START) => return attach::start_program(false),
-        Some(FLAG_EXIT) => return ExitCode::SUCCESS,
-        Some(_) | None => {}
+    if args.peek().is_some_and(|flag| flag == FLAG_EXIT) {
+        return ExitCode::SUCCESS;
     }
     let mut argv = args.skip_while(|arg| arg == "--");
     let Some(program) = argv.next() else { return ExitCode::from(NOT_FOUND) };

@@ -36,7 +36,6 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use skep_base::id::TaskId;
 
 mod api_relay;
-mod attach;
 mod attachment;
 mod child;
 mod clients;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{ClusterId, NetworkId, NodeId, ServiceId};
 use skep_base::rng::Rng;
@@ -191,7 +192,7 @@ fn idle_heartbeat() {
         report_batch: Span::from_millis(100),
         snapshot_after_bytes: 64 << 20,
         advertise: String::new(),
-        feature_level: 1,
+        feature_level: OLDEST_LEVEL,
         timing: Timing::default(),
     };
     let mut now = Now { mono: Time(1), wall: Wall(1) };

@@ -65,6 +65,13 @@ impl Node {
     }
 
     pub(crate) fn start_prepared(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
+        let mut node = Self::without_daemon(extra, prepare);
+        node.start_daemon();
+        node
+    }
+
+    /// Creates the node's directory and network namespace.
+    pub(crate) fn without_daemon(extra: &[&str], prepare: impl FnOnce(&Path)) -> Self {
         assert!(nix::unistd::geteuid().is_root(), "these tests need root: sudo tests/run.sh --all");
         let n = NEXT_NODE.fetch_add(1, Ordering::Relaxed);
         // Fixed width, so that no test's path is a prefix of another's.
@@ -74,15 +81,13 @@ impl Node {
         run_checked(Command::new("ip").args(["netns", "add", &netns]));
         run_checked(Command::new("ip").args(["-n", &netns, "link", "set", "lo", "up"]));
         prepare(&dir);
-        let mut node = Self {
+        Self {
             dir,
             netns,
             daemon: None,
             daemon_args: extra.iter().map(|arg| (*arg).to_owned()).collect(),
             program: PathBuf::from(SKEP),
-        };
-        node.start_daemon();
-        node
+        }
     }
 
     /// Starts a node whose data root is a tmpfs of `bytes`.

@@ -8,19 +8,10 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
-use skep_logic::view::View;
-use skep_model::as_written::{AS_WRITTEN_LEVEL, AsWritten};
-use skep_model::problem::Problem;
+use skep_model::as_written::AsWritten;
 
-/// The patch from `normalised` to `written`. Empty if the cluster cannot store one yet.
-pub(crate) fn record(
-    view: &View,
-    written: &impl Serialize,
-    normalised: &impl Serialize,
-) -> AsWritten {
-    if !is_stored(view) {
-        return AsWritten::default();
-    }
+/// The patch from `normalised` to `written`.
+pub(crate) fn record(written: &impl Serialize, normalised: &impl Serialize) -> AsWritten {
     let patch = diff(&to_value(written), &to_value(normalised));
     AsWritten(patch.map(|patch| patch.to_string()).unwrap_or_default())
 }
@@ -39,22 +30,6 @@ pub(crate) fn restore<T: Serialize + DeserializeOwned>(normalised: T, record: &A
         log::warn!("cannot restore the written form of a spec: {error}");
         normalised
     })
-}
-
-/// Extends the warnings about settings without effect if the cluster cannot store these settings.
-pub(crate) fn with_level_warning(view: &View, mut warnings: Vec<String>) -> Vec<Problem> {
-    if !warnings.is_empty() && !is_stored(view) {
-        warnings.push(format!(
-            "settings without effect are not stored below feature level {AS_WRITTEN_LEVEL}: \
-             upgrade all managers, then run 'skep upgrade --finalize'"
-        ));
-    }
-    warnings.into_iter().map(Problem::new).collect()
-}
-
-/// Whether the cluster's feature level allows it to store written values.
-fn is_stored(view: &View) -> bool {
-    view.cluster.as_ref().is_some_and(|cluster| cluster.feature_level >= AS_WRITTEN_LEVEL)
 }
 
 /// Cannot fail for the API's types, whose map keys are strings.

@@ -50,7 +50,7 @@ pub fn parse(
     let mut ineffective =
         Vec::from_iter(networks.iter().find_map(NetworkAttachmentConfig::warning));
     ineffective.extend(task_warnings(&written));
-    warnings.extend(as_written::with_level_warning(view, ineffective));
+    warnings.extend(ineffective.into_iter().map(Problem::new));
     // A supported driver is always stored, even with options that have no effect.
     warnings.extend(cron_dialects::warning(&written.schedule).map(Problem::new));
     warnings.extend(
@@ -61,7 +61,7 @@ pub fn parse(
     if is_legacy {
         written["TaskTemplate"]["Networks"] = Value::Null;
     }
-    spec.as_written = as_written::record(view, &written, &normalised);
+    spec.as_written = as_written::record(&written, &normalised);
     // The size limit covers the written values too.
     spec.validate().map_err(|bad| invalid(bad.to_string()))
 }

@@ -1,7 +1,6 @@
 //! Converts the cluster to Engine API JSON, and records the written values of its spec.
 
 use skep_base::time::Span;
-use skep_logic::view::View;
 use skep_model::as_written::AsWritten;
 use skep_model::cluster::Cluster;
 use skep_model::dispatcher::{Dispatcher, HEARTBEAT_MIN};
@@ -62,7 +61,7 @@ pub(crate) fn written_spec(cluster: &Cluster) -> SwarmSpec {
 }
 
 /// The written values after `request`. An unset duration or `ForceRotate` keeps its value.
-pub(crate) fn record(view: &View, cluster: &Cluster, request: &SwarmSpec) -> AsWritten {
+pub(crate) fn record(cluster: &Cluster, request: &SwarmSpec) -> AsWritten {
     fn set_unless_zero<T: Default + PartialEq>(field: &mut T, value: T) {
         if value != T::default() {
             *field = value;
@@ -77,7 +76,7 @@ pub(crate) fn record(view: &View, cluster: &Cluster, request: &SwarmSpec) -> AsW
     set_unless_zero(&mut spec.dispatcher.heartbeat_period, request.dispatcher.heartbeat_period);
     set_unless_zero(&mut spec.ca_config.node_cert_expiry, request.ca_config.node_cert_expiry);
     set_unless_zero(&mut spec.ca_config.force_rotate, request.ca_config.force_rotate);
-    as_written::record(view, &spec, &default_spec(cluster))
+    as_written::record(&spec, &default_spec(cluster))
 }
 
 fn default_spec(cluster: &Cluster) -> SwarmSpec {

@@ -132,10 +132,8 @@ mod tests {
         let subpath = mount("bind", "VolumeOptions", &json!({"Subpath": "b"}));
         let written = spec("web", subpath.clone());
         let mut stored = service_spec::parse(written.clone(), &[]).unwrap().into_spec();
-        let mut cluster = fixture::cluster();
-        cluster.feature_level = skep_model::as_written::AS_WRITTEN_LEVEL;
-        let mut view = View { cluster: Some(cluster.into()), ..View::default() };
-        stored.as_written = as_written::record(&view, &written, &service::normalised_spec(&stored));
+        let mut view = View::default();
+        stored.as_written = as_written::record(&written, &service::normalised_spec(&stored));
         view.services.push(Arc::new(Service { spec: stored, ..fixture::service() }));
 
         check(&written, &view).unwrap();

@@ -33,7 +33,7 @@ pub(super) fn set_baseline(
 ) -> Result<Reply, ApiError> {
     let name = bind_name(request)?;
     let baseline: Fingerprint = request.json()?;
-    if !baseline.has_entries() {
+    if baseline.entries.is_empty() {
         return Err(ApiError::invalid("a baseline needs the Entries of GET /skep/data?version=1"));
     }
     engine.volume_data()?.set_baseline(&name, baseline)?;

@@ -70,7 +70,7 @@ pub(super) fn membership(engine: &dyn Engine) -> Result<Reply, ApiError> {
         is_outbound_only: node.description.outbound_only.is_some(),
         version: node.description.engine_version.clone(),
         feature_level: node.feature_level(),
-        is_metered: view.dispatcher.ping_interval_of(node, feature_level).is_some(),
+        is_metered: view.dispatcher.ping_interval_of(node).is_some(),
     };
     let (warned_services, service_warnings) = problems::lines(&view).into_iter().unzip();
     Ok(Reply::json(&Membership {

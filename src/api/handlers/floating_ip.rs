@@ -6,7 +6,7 @@ use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
 use skep_logic::view::View;
 use skep_model::cluster::Cluster;
-use skep_model::floating_ip::{FloatingIp, LEVEL, ProbeReport, Usage, format_mac};
+use skep_model::floating_ip::{FloatingIp, ProbeReport, Usage, format_mac};
 use skep_model::node::{Node, NodeState};
 use skep_model::problem::Problem;
 
@@ -47,14 +47,6 @@ const REMEDY: &str = "choose an unused address on the nodes' LAN, outside the DH
 
 /// The checks that need no probe.
 fn check_address(view: &View, cluster: &Cluster, address: Ipv4Addr) -> Result<(), Problem> {
-    if cluster.feature_level < LEVEL {
-        let cause = format!(
-            "it needs feature level {LEVEL}, but the swarm is at level {}",
-            cluster.feature_level
-        );
-        return Err(Problem::new(cause)
-            .run("upgrade skep on all managers, then run", "skep upgrade --finalize"));
-    }
     if matches!(address.octets(), [0 | 127 | 224.., ..] | [169, 254, ..]) {
         return Err(format!("it is not a routable unicast address; {REMEDY}").into());
     }
@@ -128,7 +120,7 @@ pub(super) fn holder(engine: &dyn Engine, view: &View) -> String {
     })
 }
 
-/// The nodes to ask. One with an older release refuses the call.
+/// The nodes to ask.
 fn candidates(view: &View) -> impl Iterator<Item = &Node> {
     let nodes = view.nodes.iter().filter(|(_, state)| *state != NodeState::Down);
     nodes.map(|(node, _)| node.as_ref())

@@ -48,18 +48,40 @@ mod volume_move;
 
 use std::sync::Arc;
 
+use skep_base::encoding::{OLDEST_LEVEL, OLDEST_RELEASE};
+
 use super::Api;
 use super::errors::ApiError;
 use super::request::ApiRequest;
 use super::respond::Reply;
 use super::router::{Route, route};
 
+/// Refuses skep's own CLI if it is below [`OLDEST_LEVEL`].
+fn check_client(request: &ApiRequest<'_>, route: &Route<'_>) -> Result<(), ApiError> {
+    // The old `skep upgrade` unlocks the new daemon and polls its state, to decide about a rollback.
+    let is_exempt = match route {
+        Route::Ping | Route::Version | Route::SwarmUnlock => true,
+        Route::Upgrade => request.method == "GET",
+        _ => false,
+    };
+    if is_exempt || !request.is_from_skep() || request.client_level() >= OLDEST_LEVEL {
+        return Ok(());
+    }
+    Err(ApiError::invalid(format!(
+        "this skep command is too old for the daemon, which needs {OLDEST_RELEASE} or later: install \
+         skep {} on this machine",
+        env!("CARGO_PKG_VERSION")
+    )))
+}
+
 /// Handles one request.
 #[expect(clippy::too_many_lines, reason = "one line per route")]
 pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Reply, ApiError> {
     let path = request.path.clone();
     let engine = api.engine.as_ref();
-    match route(&request.method, &path) {
+    let route = route(&request.method, &path);
+    check_client(request, &route)?;
+    match route {
         Route::Ping => Ok(system::ping(engine, request)),
         Route::Version => Ok(system::version(engine)),
         Route::Info => system::info(engine, &request.query),

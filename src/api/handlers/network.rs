@@ -96,13 +96,13 @@ pub(super) fn create(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         return Err(ApiError::new(409, message).about(name).with_code(ErrorCode::AlreadyExists));
     }
     let ipam_warning = (!options.is_empty()).then(|| "IPAM options have no effect".to_owned());
-    let mut warnings = as_written::with_level_warning(&view, Vec::from_iter(ipam_warning));
+    let mut warnings = Vec::from_iter(ipam_warning.map(Problem::new));
     warnings.extend(ignored_options_warning(&spec).map(Problem::new));
     warnings
         .extend(has_ipv6.then(|| "containers have IPv4 only, so no IPv6 setting applies".into()));
     let warning = Problem::join(warnings, "; ").to_string();
     let written = Written { options, is_bridge };
-    spec.as_written = as_written::record(&view, &written, &Written::default());
+    spec.as_written = as_written::record(&written, &Written::default());
     match engine.command(Command::CreateNetwork(Box::new(spec)))? {
         Done::Created { id } => {
             let response = json::NetworkCreated { id: id.to_string(), warning };

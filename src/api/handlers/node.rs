@@ -79,7 +79,7 @@ pub(super) fn update(
     let mut warnings = Vec::new();
     if !body.name.is_empty() && body.name != node.spec.name {
         let text = "a node's name has no effect: commands and constraints use its host name";
-        warnings = convert::as_written::with_level_warning(&view, vec![text.to_owned()]);
+        warnings.push(text.into());
     }
     let spec = NodeSpec {
         name: body.name,

@@ -73,10 +73,9 @@ pub(super) fn create(
     let mut new = Box::new(parse(kind, spec)?);
     let mut warnings = Vec::new();
     if drivers != none {
-        let view = engine.view()?;
-        new.as_written = as_written::record(&view, &drivers, &none);
+        new.as_written = as_written::record(&drivers, &none);
         let warning = format!("the driver options of a {kind} have no effect");
-        warnings = as_written::with_level_warning(&view, vec![warning]);
+        warnings.push(warning.into());
     }
     // The manager checks this too, but a follower cannot forward a request of any size.
     kind.check_data(&new.data, &new.annotations.labels).map_err(invalid)?;

@@ -9,11 +9,8 @@ use skep_model::engine::container_spec::ContainerSpec;
 use skep_model::engine::deployment::Deployment;
 use skep_model::engine::service::ServiceSpec;
 use skep_model::engine::task::TaskSpec;
-use skep_model::project_record::{
-    HISTORY_LEVEL, History, LEVEL, ProjectRecord, RESOURCE_KIND, RemovedService, evicted,
-};
+use skep_model::project_record::{History, ProjectRecord, RESOURCE_KIND, RemovedService, evicted};
 use skep_model::resource::Resource;
-use skep_model::revision;
 
 use crate::convert;
 use crate::errors::ApiError;
@@ -57,7 +54,7 @@ pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
     Ok(Reply::empty(204))
 }
 
-/// Writes the record if `change` changes it. Below [`LEVEL`] there is none.
+/// Writes the record if `change` changes it.
 pub(super) fn edit(
     engine: &dyn Engine,
     name: &str,
@@ -72,11 +69,7 @@ pub(super) fn edit(
         let old = old.unwrap_or_default();
         let mut record = old.clone();
         change(&mut record);
-        let level = view.cluster.as_ref().map_or(0, |cluster| cluster.feature_level);
-        if level < HISTORY_LEVEL {
-            record.history = History::default();
-        }
-        if record == old || level < LEVEL {
+        if record == old {
             return Ok(());
         }
         let payload = record.encode().map_err(|error| ApiError::invalid(error.to_string()))?;
@@ -86,10 +79,7 @@ pub(super) fn edit(
             None => {
                 let oldest = evicted(view.projects.iter().map(AsRef::as_ref));
                 oldest.map(|id| engine.command(Command::RemoveResource { id })).transpose()?;
-                match level < revision::LEVEL {
-                    true => Command::SetResource { kind, name, payload },
-                    false => Command::ReplaceResource { kind, name, version: 0, payload },
-                }
+                Command::ReplaceResource { kind, name, version: 0, payload }
             }
         };
         match engine.command(command) {

@@ -17,8 +17,6 @@ use skep_model::engine::image::{AuthConfig, RegistryAuthResponse};
 use skep_model::engine::system::AuthResponse;
 use skep_model::host_error::ErrorKind;
 use skep_model::image::reference::{Reference, registry_of};
-use skep_model::problem::Problem;
-use skep_model::protocol::delivery::LEVEL as REPLICATION_LEVEL;
 use skep_model::resource::Resource;
 use skep_model::security::registry_auth;
 use skep_model::security::registry_auth::{KIND, RegistryAuth};
@@ -129,13 +127,12 @@ pub(super) fn write_service(
     view: &View,
     image: &str,
     write: Command,
-    warnings: &mut Vec<Problem>,
 ) -> Result<command::Reply, ApiError> {
     let Some(credentials) = to_store(engine, request, view, image)? else {
         return Ok(engine.command(write)?);
     };
     let image = reference(image)?;
-    warnings.extend(store(engine, view, &image, credentials)?.into_iter().map(Problem::new));
+    store(engine, view, &image, credentials)?;
     let result = engine.command(write);
     // Roll back only if the write was definitely rejected. After any other error it may still commit.
     if matches!(&result, Err(RequestError::Refused(error)) if *error != CommandError::Unavailable)
@@ -159,7 +156,7 @@ pub(super) fn update(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
     let mut response = RegistryAuthResponse::default();
     for image in images {
         if let Some(credentials) = to_store(engine, request, &view, &image.canonical())? {
-            response.warnings.extend(store(engine, &view, &image, credentials)?);
+            store(engine, &view, &image, credentials)?;
             response.repositories.push(image.name());
         }
     }
@@ -177,30 +174,19 @@ pub(super) fn remove(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
     Ok(Reply::json(&response))
 }
 
-/// Stores credentials unless the cluster has equal ones. Below the feature level at which managers
-/// replicate credentials, caches them in this node's memory instead. Returns warnings for the user.
+/// Stores credentials unless the cluster has equal ones.
 fn store(
     engine: &dyn Engine,
     view: &View,
     image: &Reference,
     credentials: RegistryAuth,
-) -> Result<Vec<String>, ApiError> {
-    if view.cluster.as_ref().is_none_or(|cluster| cluster.feature_level < REPLICATION_LEVEL) {
-        engine.images().cache_credentials(image, credentials);
-        let warning = format!(
-            "the credentials for {} stay on this node, in memory: other nodes pull without \
-             credentials until the cluster reaches feature level {REPLICATION_LEVEL}; load the image \
-             there, or pin the service to this node with a constraint",
-            image.familiar_name()
-        );
-        return Ok(Vec::from_iter((view.nodes.len() > 1).then_some(warning)));
-    }
+) -> Result<(), ApiError> {
     let too_long = |_size| ApiError::invalid("the registry credentials are larger than 64 KiB");
     let (name, payload) = (image.name(), credentials.encode().map_err(too_long)?);
     if find(view, &name).is_none_or(|old| old.payload != payload) {
         engine.command(Command::SetResource { kind: KIND.to_owned(), name, payload })?;
     }
-    Ok(Vec::new())
+    Ok(())
 }
 
 /// Undoes [`store`] after a refused write, because other services may rely on the credentials that

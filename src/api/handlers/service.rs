@@ -87,7 +87,7 @@ pub(super) fn create(api: &Api, request: &mut ApiRequest<'_>) -> Result<Reply, A
     warnings.extend(service_data::warnings(api, request, &view, None, spec.as_spec())?);
     let image = spec.as_spec().task.container.image.clone();
     let command = Command::CreateService { spec: Box::new(spec) };
-    match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
+    match registry_auth::write_service(engine, request, &view, &image, command)? {
         command::Reply::Created { id } => Ok(Reply::json_with(
             201,
             &Created { id: id.to_string(), warnings, details: Vec::new() },
@@ -177,7 +177,7 @@ pub(super) fn update(
     }
     let image = next.unwrap_or(&service.spec).task.container.image.clone();
     let command = Command::UpdateService { id: service.id, version, spec };
-    match registry_auth::write_service(engine, request, &view, &image, command, &mut warnings)? {
+    match registry_auth::write_service(engine, request, &view, &image, command)? {
         command::Reply::Done => {
             Ok(Reply::json(&ServiceUpdateResponse { warnings, details: Vec::new() }))
         }

@@ -50,7 +50,7 @@ pub(super) fn check(api: &Api, http_request: &mut ApiRequest<'_>) -> Result<Repl
     let current = current.map(|service| &service.spec);
     let mut image_volumes = service_data::image_volumes(api, http_request, current, &spec)?;
     warnings.extend(service_data::image_volumes_warning(&view, current, &spec, &image_volumes));
-    if !service_data::keeps_image_volumes(&view, &spec) {
+    if !service_data::keeps_image_volumes(&spec) {
         image_volumes.clear();
     }
     let nodes = nodes.iter().map(ToString::to_string).collect();

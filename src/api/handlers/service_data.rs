@@ -7,7 +7,6 @@ use skep_model::image::reference::Reference;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::service::{Mode, OnDisconnect, ServiceSpec, TaskSpec};
-use skep_model::volume_copy::LEVEL;
 
 use super::present_image::has_fallback;
 use super::registry_auth;
@@ -24,18 +23,16 @@ pub(super) fn warnings(
     spec: &ServiceSpec,
 ) -> Result<Vec<Problem>, ApiError> {
     let mut warnings = Vec::from_iter(unclaimed_bind_warning(current, spec));
-    if !keeps_image_volumes(view, spec) || prevents_adoption(current, spec) {
+    if !keeps_image_volumes(spec) || prevents_adoption(current, spec) {
         let paths = image_volumes(api, request, current, spec)?;
         warnings.extend(image_volumes_warning(view, current, spec, &paths));
     }
     Ok(warnings)
 }
 
-/// Whether every node would keep the service's image volumes.
-pub(super) fn keeps_image_volumes(view: &View, spec: &ServiceSpec) -> bool {
-    spec.may_keep_image_volumes()
-        && matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 })
-        && view.nodes.iter().all(|(node, _)| node.feature_level() >= LEVEL)
+/// Whether the service keeps its image volumes.
+pub(super) fn keeps_image_volumes(spec: &ServiceSpec) -> bool {
+    spec.may_keep_image_volumes() && matches!(spec.mode, Mode::Replicated { replicas: 0 | 1 })
 }
 
 /// The paths that the image declares and no mount covers. Empty if the image cannot be inspected,
@@ -94,7 +91,7 @@ pub(super) fn image_volumes_warning(
     if spec.kind().is_one_off() {
         return None;
     }
-    if !keeps_image_volumes(view, spec) {
+    if !keeps_image_volumes(spec) {
         return Some(format!(
             "image {} stores data in {}, which starts empty after every restart: to keep it, mount \
              a volume at exactly that path",

@@ -19,8 +19,8 @@ use skep_model::label;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::standby::{
-    EXCLUSION_LEVEL, FailureKind, Freshness, Goal, Method, OBSERVED_LEVEL, Observed, Phase,
-    Settings, Standby, StandbyCommand, Summary,
+    FailureKind, Freshness, Goal, Method, Observed, Phase, Settings, Standby, StandbyCommand,
+    Summary,
 };
 use skep_model::standby_history::{self, HistoryPolicy};
 use skep_model::status::CANCELLED;
@@ -48,14 +48,7 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
 /// The standbys as the leader knows them. Without its response, they have no status.
 pub(crate) fn all(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
     let leader = view.leader.filter(|it| Some(*it) != view.node && !view.standbys.is_empty());
-    let Some(mut all) = leader.and_then(|it| engine.peers().standbys(it).ok()) else {
-        return local(engine, view);
-    };
-    // An older leader does not set the field.
-    for standby in &mut all {
-        standby.node_removed = view.nodes.iter().all(|it| it.0.id.to_string() != standby.node_id);
-    }
-    all
+    leader.and_then(|it| engine.peers().standbys(it).ok()).unwrap_or_else(|| local(engine, view))
 }
 
 fn local(engine: &dyn Engine, view: &View) -> Vec<json::Standby> {
@@ -144,8 +137,7 @@ pub(super) fn remove(
             Some(Observed { step: number("step", step)?, has_failed: request.query.flag("failed") })
         }
     };
-    let is_supported = view.cluster.as_ref().is_some_and(|it| it.feature_level >= OBSERVED_LEVEL);
-    send(engine, StandbyCommand::Remove { id, observed: observed.filter(|_| is_supported) })
+    send(engine, StandbyCommand::Remove { id, observed })
 }
 
 /// `POST /skep/standbys/{id}/promote`. Without `acceptLoss`, the last round has to succeed.
@@ -204,11 +196,10 @@ pub(super) fn restore(
 
 /// Refuses a restore on a full disk, on which the stopped services might not start again.
 fn check_space(engine: &dyn Engine, view: &View, record: &Standby) -> Result<(), ApiError> {
-    let holder = view.nodes.iter().find(|(it, state)| {
-        it.id == record.copied.holder
-            && *state == NodeState::Ready
-            && it.feature_level() >= EXCLUSION_LEVEL
-    });
+    let holder = view
+        .nodes
+        .iter()
+        .find(|(it, state)| it.id == record.copied.holder && *state == NodeState::Ready);
     let Some((node, _)) = holder else { return Ok(()) };
     let found = smol::block_on(status(engine, view, node.id, &record.name, [true, false]));
     if found.is_ok_and(|it| it.standby_space == 0) {

@@ -99,9 +99,9 @@ pub(super) fn update(
     let rotations = convert::swarm::written_spec(cluster).ca_config.force_rotate;
     let requested = std::mem::replace(&mut body.ca_config.force_rotate, rotations);
     let new_root = ![0, rotations].contains(&requested);
-    let warnings = convert::as_written::with_level_warning(&view, body.warnings());
+    let warnings = body.warnings().into_iter().map(Into::into).collect();
     let mut spec = cluster.spec();
-    spec.as_written = convert::swarm::record(&view, cluster, &body);
+    spec.as_written = convert::swarm::record(cluster, &body);
     spec.labels = body.labels;
     if let Some(limit) = body.orchestration.task_history_retention_limit {
         spec.task_history_limit = limit;
@@ -152,7 +152,7 @@ fn store_rotations(engine: &dyn Engine, rotations: u64) -> Result<(), ApiError> 
     let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
     let (mut written, mut spec) = (convert::swarm::written_spec(cluster), cluster.spec());
     written.ca_config.force_rotate = rotations;
-    spec.as_written = convert::swarm::record(&view, cluster, &written);
+    spec.as_written = convert::swarm::record(cluster, &written);
     engine
         .command(Command::UpdateCluster { version: cluster.meta.version, spec: Box::new(spec) })?;
     Ok(())
@@ -301,10 +301,10 @@ fn store_initial_spec(engine: &dyn Engine, request: json::SwarmSpec) -> Result<(
     let view = engine.view()?;
     let cluster = view.cluster.as_ref().ok_or(RequestError::NoSwarm)?;
     // The response is only the node's ID, so it cannot carry the warnings.
-    for warning in convert::as_written::with_level_warning(&view, request.warnings()) {
+    for warning in request.warnings() {
         log::warn!("{warning}");
     }
-    let as_written = convert::swarm::record(&view, cluster, &request);
+    let as_written = convert::swarm::record(cluster, &request);
     let mut spec = ClusterSpec { as_written, ..cluster.spec() };
     if !request.labels.is_empty() {
         spec.labels = request.labels;

@@ -17,9 +17,6 @@ use skep_model::problem::Problem;
 use crate::errors::ApiError;
 use crate::request::ApiRequest;
 
-/// skep's CLIs below this feature level send the same request for `--node self` as without it.
-const CLIENT_LEVEL: u32 = 11;
-
 /// How long a removal waits for the node's report, so that the next deploy plans without the copy.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,7 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) fn applies(engine: &dyn Engine, request: &ApiRequest<'_>) -> bool {
     matches!(engine.swarm(), SwarmState::Active { manager: true, .. })
         && !request.query.flag("local")
-        && (!request.is_from_skep() || request.client_level() >= CLIENT_LEVEL)
 }
 
 /// The claimed copy, or else any. Finds none without a quorum.

@@ -201,13 +201,6 @@ pub enum WireError {
     /// The reader does not know this kind or version.
     #[error("unknown record kind {} version {version}", kind.0)]
     Unknown { kind: Kind, version: u16 },
-    /// The layout is older than that of the first release.
-    #[error(
-        "record kind {} version {version} is from a development build older than skep 0.1.0: run \
-         'skep leave --force' with that build, then create or join a swarm with this one",
-        kind.0
-    )]
-    PreRelease { kind: Kind, version: u16 },
     /// The value uses a feature that its reader does not support.
     #[error(
         "the data needs feature level {needed}, but its reader supports only level \
@@ -350,9 +343,6 @@ impl<'a> Frame<'a> {
 
     /// The raw payload, if the frame has this kind and version.
     pub fn raw(&self, kind: Kind, version: u16) -> Result<&'a [u8], WireError> {
-        if self.kind == kind && (1..version).contains(&self.version) {
-            return Err(WireError::PreRelease { kind, version: self.version });
-        }
         if (self.kind, self.version) != (kind, version) {
             return Err(WireError::Unknown { kind: self.kind, version: self.version });
         }

@@ -25,7 +25,7 @@ pub(crate) type Status = Option<DataStatus>;
 /// The statuses by volume name or host path, and then by node ID.
 pub(crate) type Statuses = BTreeMap<DataName, BTreeMap<String, Status>>;
 
-/// The cluster's feature level, which says whether claims cover binds and name a copy.
+/// The cluster's feature level.
 pub(crate) fn feature_level(client: &Client) -> Result<u32, CliError> {
     Ok(client.get::<Swarm>("/swarm")?.feature_level)
 }
@@ -100,7 +100,7 @@ pub(crate) fn archive_sizes(
     let response = node.stream("GET", &path, Payload::None).map_err(|it| from_node(host, it))?;
     let sizes = response.headers.get(EXPORT_SIZES_HEADER).and_then(|it| it.to_str().ok());
     let sizes =
-        sizes.ok_or_else(|| plain(format!("{host} runs an older release: upgrade skep there")))?;
+        sizes.ok_or_else(|| plain(format!("{host} did not report the size of its data")))?;
     Ok(sizes.split(',').map(|it| it.parse().unwrap_or(0)).collect())
 }
 
@@ -136,21 +136,9 @@ pub(crate) fn check_space(
     Ok(statuses)
 }
 
-/// Refuses the fields that an older daemon would silently drop.
+/// Refuses the fields that a daemon of the previous release would silently drop.
 pub(crate) fn check_feature_level(client: &Client, spec: &ServiceSpec) -> Result<(), CliError> {
-    const LEVEL: u32 = 10;
     let task = &spec.task_template;
-    let is_needed = !spec.schedule.is_empty()
-        || task.networks.iter().any(|it| !it.ipv4_address.is_empty())
-        || task.container_spec.iter().any(|it| !it.network_mode.is_empty());
-    if is_needed && feature_level(client)? < LEVEL {
-        return Err(plain(
-            Problem::new(format!(
-                "schedules, sidecars and fixed addresses need feature level {LEVEL}"
-            ))
-            .run("upgrade the nodes, then run", "skep upgrade --finalize"),
-        ));
-    }
     let blocks_link_local = task.container_spec.iter().any(|it| it.allow_link_local == Some(false));
     if blocks_link_local && feature_level(client)? < RESTRICT_EGRESS_LEVEL {
         return Err(plain(

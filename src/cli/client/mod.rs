@@ -20,10 +20,11 @@ use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
-use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_RELEASE, is_unsupported_release};
 pub(crate) use skep_base::percent::encode;
 use skep_model::engine::ErrorBody;
 use skep_model::engine::reflect::Reflect;
@@ -54,6 +55,10 @@ const BODY_BYTES_MAX: u64 = 64 << 20;
 /// Read timeout for buffered responses, in seconds.
 const RESPONSE_TIMEOUT_SECS: u64 = 300;
 
+/// The paths that work with a daemon of any release. The systemd unit runs the installed binary to
+/// shut down a daemon that may be older.
+const PATHS_OF_ALL_RELEASES: [&str; 2] = ["/version", "/skep/shutdown"];
+
 /// A client for one daemon socket.
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -66,6 +71,8 @@ pub(crate) struct Client {
     /// Sends [`LOCAL_VIEW_HEADER`].
     has_local_view: bool,
     leader_wait: Arc<LeaderWait>,
+    /// Whether a response has shown that the daemon's release is supported.
+    is_release_checked: Arc<AtomicBool>,
 }
 
 /// How a client reaches its daemon.
@@ -124,6 +131,7 @@ impl Client {
             node_prefix: String::new(),
             has_local_view: false,
             leader_wait: Arc::default(),
+            is_release_checked: Arc::default(),
         })
     }
 
@@ -283,7 +291,28 @@ impl Client {
         })
     }
 
+    /// Sends a request to a daemon of a supported release.
     fn send(
+        &self,
+        method: &str,
+        target: &str,
+        payload: Payload<'_>,
+        timeout_secs: Option<u64>,
+    ) -> Result<Response, CliError> {
+        if PATHS_OF_ALL_RELEASES.iter().any(|path| target == self.target(path)) {
+            return self.send_to_any_release(method, target, payload, timeout_secs);
+        }
+        // An old daemon would perform a write without the settings that it does not know.
+        if method != "GET" && !self.is_release_checked.load(Ordering::Relaxed) {
+            self.send("GET", "/_ping", Payload::None, timeout_secs)?;
+        }
+        let response = self.send_to_any_release(method, target, payload, timeout_secs)?;
+        response.check_release()?;
+        self.is_release_checked.store(true, Ordering::Relaxed);
+        Ok(response)
+    }
+
+    fn send_to_any_release(
         &self,
         method: &str,
         target: &str,
@@ -325,6 +354,21 @@ impl Client {
 }
 
 impl Response {
+    /// Fails if the response is from a release before [`OLDEST_RELEASE`].
+    fn check_release(&self) -> Result<(), CliError> {
+        let server = self.headers.get("server").and_then(|value| value.to_str().ok());
+        // Every release sends `Docker/VERSION (linux)`.
+        match server.and_then(|text| text.strip_circumfix("Docker/", " (linux)")) {
+            Some(version) if is_unsupported_release(version) => Err(plain(
+                Problem::new(format!(
+                    "the daemon runs skep {version}, but this command needs {OLDEST_RELEASE} or later"
+                ))
+                .run("use that node's own skep, or see", "skep help upgrading"),
+            )),
+            _ => Ok(()),
+        }
+    }
+
     /// Turns an error status into an error.
     pub(crate) fn error_for_status(mut self) -> Result<Self, CliError> {
         if self.status < 400 {
@@ -336,7 +380,7 @@ impl Response {
         let problem =
             if problem.has_fields() { problem } else { Problem::new(problem.cause.trim()) };
         let name = self.headers.get(error_code::HEADER).and_then(|it| it.to_str().ok());
-        let code = ErrorCode::decode(name.unwrap_or(""), &problem.to_string());
+        let code = name.and_then(ErrorCode::from_name).unwrap_or_default();
         Err(CliError::Daemon { status: self.status, code, problem })
     }
 

@@ -2,13 +2,10 @@
 
 use skep_model::engine::project::{ProjectChange, ProjectState};
 use skep_model::engine::standby::StandbyRequest;
-use skep_model::problem::Problem;
-use skep_model::project_record::LEVEL;
 use skep_model::revision::{Revisions, RevisionsSwap};
 
-use super::data::feature_level;
 use super::{Client, encode};
-use crate::error::{CliError, ignore_not_found, plain};
+use crate::error::CliError;
 
 /// A project in requests to a manager.
 #[derive(Clone, Debug)]
@@ -27,21 +24,8 @@ impl ProjectClient {
         }
     }
 
-    /// Fails unless the cluster keeps the records of projects.
-    pub(crate) fn supported(self) -> Result<Self, CliError> {
-        if feature_level(&self.client)? < LEVEL {
-            return Err(plain(
-                Problem::new(format!("this command needs feature level {LEVEL}"))
-                    .run("see", "skep help upgrading"),
-            ));
-        }
-        Ok(self)
-    }
-
-    /// A manager of an older release knows nothing.
     pub(crate) fn state(&self) -> Result<ProjectState, CliError> {
         self.state_for_move("")
-            .or_else(|it| if it.is_not_found() { Ok(<_>::default()) } else { Err(it) })
     }
 
     pub(crate) fn state_for_move(&self, to: &str) -> Result<ProjectState, CliError> {
@@ -49,7 +33,7 @@ impl ProjectClient {
     }
 
     pub(crate) fn change(&self, change: &ProjectChange) -> Result<(), CliError> {
-        ignore_not_found(self.client.post(&format!("/skep/project?{}", self.query), change))
+        self.client.post(&format!("/skep/project?{}", self.query), change).map(drop)
     }
 
     pub(crate) fn revisions(&self) -> Result<Revisions, CliError> {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use skep_base::duration::{format_duration, human_duration};
 use skep_base::time::Span;
 use skep_base::units::bytes_size;
-use skep_model::dispatcher::{Dispatcher, METERED_LEVEL};
+use skep_model::dispatcher::Dispatcher;
 use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::Swarm;
 use skep_model::engine::system::{Info, SwarmInfo, SystemVersion};
@@ -282,8 +282,7 @@ fn cluster(out: &mut String, swarm: &SwarmInfo, cluster: &Swarm) -> fmt::Result 
     let heartbeat = spec.dispatcher.heartbeat_period;
     let period = Span::from_nanos(heartbeat.unsigned_abs()).max(Dispatcher::default().heartbeat);
     let dispatcher = Dispatcher { heartbeat: period };
-    let metered_delay =
-        dispatcher.metered_delay().filter(|_| cluster.feature_level >= METERED_LEVEL);
+    let metered_delay = dispatcher.metered_delay();
     let [stop_routing_after, replace_after] = [Dispatcher::default(), dispatcher]
         .map(|it| format_timeout(it.replace_after(), metered_delay));
     let seconds = |nanos: i64| nanos.unsigned_abs() / 1_000_000_000;

@@ -2,11 +2,9 @@
 
 use argh::ArgsInfo;
 use skep_base::time::Span;
-use skep_model::cluster::MANAGERS_LEVEL;
 use skep_model::dispatcher::Dispatcher;
 use skep_model::engine::state::Membership;
 use skep_model::engine::swarm::{Swarm, UnlockKey};
-use skep_model::floating_ip;
 use skep_model::lease::format_span;
 
 use crate::args::argv::CommandContext;
@@ -129,7 +127,6 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
         Ok(())
     })?;
     let locked = swarm.spec.encryption_config.auto_lock_managers;
-    let sets_floating_ip = swarm.spec.floating_ip.as_ref().is_some_and(|it| !it.is_empty());
     super::node::print_warnings(&response)?;
     ctx.print_line("Swarm updated.")?;
     if dispatcher_heartbeat.is_some() {
@@ -138,15 +135,6 @@ pub(crate) fn update(args: &Update, ctx: &mut Context) -> Result<(), CliError> {
     if locked && !locked_before {
         ctx.print_line("")?;
         print_key(ctx)?;
-    }
-    // An older daemon ignores the field.
-    if sets_floating_ip && swarm.feature_level < floating_ip::LEVEL {
-        return Err(plain(
-            "the daemon does not support a floating IP: upgrade skep on the managers",
-        ));
-    }
-    if managers.is_some_and(|count| count > 0) && swarm.feature_level < MANAGERS_LEVEL {
-        return Err(plain("the daemon does not support --managers: upgrade skep on the managers"));
     }
     Ok(())
 }

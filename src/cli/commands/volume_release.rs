@@ -7,7 +7,6 @@ use skep_model::engine::state::{CopyNodeState, StandbyState};
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
-use skep_model::volume_copy::LEVEL;
 
 use super::{binds, standby};
 use crate::args::volume::Release;
@@ -49,8 +48,7 @@ pub(super) fn run(args: &Release, ctx: &mut Context) -> Result<(), CliError> {
                 .mention("choose one with", format!("skep volume release --to NODE {argument}")),
         ));
     }
-    // An older daemon has no standbys.
-    let standbys = crate::client::standbys::fetch(&ctx.client).unwrap_or_default();
+    let standbys = crate::client::standbys::fetch(&ctx.client)?;
     if let Some(node) = to.as_ref().filter(|it| !has_copy(it, &copies))
         && standbys.iter().any(|it| {
             it.covers(name) && matches!(it.state, StandbyState::Current | StandbyState::Behind)
@@ -124,14 +122,6 @@ fn lacks(client: &Client, node: &Node, path: &DataName) -> bool {
 }
 
 fn find_target(client: &Client, name: &str) -> Result<Node, CliError> {
-    // An older daemon would ignore the parameter, and release without a choice.
-    if data::feature_level(client)? < LEVEL {
-        return Err(plain(
-            Problem::new(format!("--to needs feature level {LEVEL}"))
-                .mention("upgrade all managers and run", "skep upgrade --finalize")
-                .advise(", or remove the other copies and release without --to"),
-        ));
-    }
     client.get(&format!("/nodes/{}", encode(&resolve_node(client, name)?)))
 }
 

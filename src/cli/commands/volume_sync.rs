@@ -86,7 +86,7 @@ pub(super) fn run(args: &Synchronize, ctx: &mut Context) -> Result<(), CliError>
         let cause = edits::describe_conflict(&files, &here.name, &there.name, baseline.is_some());
         return Err(plain(edits::conflict(cause, path, &here.name, &there.name).single_line()));
     }
-    // Without a choice, a side that has edits goes first. An older node cannot keep its own.
+    // Without a choice, a side that has edits goes first.
     let is_here_first = chosen.map_or(!found.ours.is_empty(), |id| id == here.id);
     let [first, second] = if is_here_first { [&here, &there] } else { [&there, &here] };
     let baseline = baseline.filter(|_| args.from.is_none());

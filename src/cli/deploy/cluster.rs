@@ -74,14 +74,12 @@ pub(crate) fn record_path(project: &str) -> String {
     format!("/skep/removed-services?project={}", encode(project))
 }
 
-/// The removed services in the project's record. A manager of an older release has none.
+/// The removed services in the project's record.
 pub(crate) fn removed_services(
     client: &Client,
     project: &str,
 ) -> Result<Vec<ServiceSpec>, CliError> {
-    client
-        .get(&record_path(project))
-        .or_else(|it| if it.is_not_found() { Ok(Vec::new()) } else { Err(it) })
+    client.get(&record_path(project))
 }
 
 /// The filter value that selects the objects of a stack.

@@ -18,7 +18,7 @@ use skep_model::update_labels::UpdateLabels;
 use super::cluster;
 use crate::client::project::ProjectClient;
 use crate::client::{Client, services};
-use crate::error::{CliError, ignore_not_found, plain};
+use crate::error::{CliError, plain};
 
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 
@@ -128,8 +128,7 @@ pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
 
 /// Ends the report of a refused revision, because the user has taken the project down.
 pub(crate) fn forget_refusal(client: &Client, project: &str) -> Result<(), CliError> {
-    // An older manager lacks the route.
-    ignore_not_found(edit(client, project, &|revisions| revisions.refused = None))
+    edit(client, project, &|revisions| revisions.refused = None)
 }
 
 /// The `x-skep.revision` of a file that is not translated yet.

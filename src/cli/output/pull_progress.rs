@@ -48,7 +48,7 @@ pub(crate) fn render(body: impl Read, ctx: &mut Context, quiet: bool) -> Result<
         if let Some(detail) = &message.error_detail
             && !detail.message.is_empty()
         {
-            let code = ErrorCode::decode(&detail.skep_code, &detail.message);
+            let code = ErrorCode::from_name(&detail.skep_code).unwrap_or_default();
             return Err(CliError::Coded(code.error(detail.message.as_str())));
         }
         if !message.error.is_empty() {

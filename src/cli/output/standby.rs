@@ -42,12 +42,10 @@ pub(crate) fn explain_left_out(
 /// Says when automatic failover stops the services, and warns if they delay the failover.
 pub(crate) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
     let Some(delay) = standby.settings.failover_after else { return Ok(()) };
-    // An older leader does not report the times.
-    let time = standby.stop_after.map(|it| format!(" for {}", duration(Some(it))));
     ctx.print_error(&format!(
-        "Services that use {} stop when their node has had no leader{}.",
+        "Services that use {} stop when their node has had no leader for {}.",
         names(standby),
-        time.unwrap_or_default()
+        duration(standby.stop_after)
     ))?;
     if standby.kill_after.is_none_or(|it| it <= delay) {
         return Ok(());

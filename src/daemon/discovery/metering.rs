@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use skep_base::id::NodeId;
 use skep_host::peers::Outbox;
 use skep_logic::mesh::{MeshRecord, MeshRecords};
-use skep_model::dispatcher::METERED_LEVEL;
 use skep_model::load::NodeLoad;
 use skep_model::protocol::peer::Message;
 
@@ -48,7 +47,7 @@ impl Metering {
         load: Option<&NodeLoad>,
     ) {
         let is_metered = self.workers.contains_key(&local);
-        let session = session.filter(|outbox| is_metered && outbox.level() >= METERED_LEVEL);
+        let session = if is_metered { session } else { None };
         self.is_silent = session.is_some();
         if let Some((session, load)) = session.zip(load)
             && !self.sent_load.as_ref().is_some_and(|sent| sent.resembles(load))

@@ -66,9 +66,6 @@ const LEADER_ENTRY: &str = "leader";
 /// Gossip entry: the id of the newest key that the node can decrypt with.
 const KEY_ID_ENTRY: &str = "key";
 
-/// Gossip entry: memory in use, in tenths of the total. Only leaders up to release 0.7.0 read it.
-const MEMORY_ENTRY: &str = "memory";
-
 /// Gossip entry: the node's [`NodeLoad`].
 const LOAD_ENTRY: &str = "load";
 
@@ -285,7 +282,6 @@ impl Discovery {
 
     pub(crate) fn publish_load(&mut self, load: NodeLoad) {
         self.loads.on_sampled();
-        self.publish(MEMORY_ENTRY, Some(load.used_tenths()));
         self.publish(LOAD_ENTRY, Some(&load));
         self.loads.nodes.insert(self.node, load);
     }

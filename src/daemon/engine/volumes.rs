@@ -43,7 +43,7 @@ pub trait Volumes {
     /// On a worker: asks a manager which of these volumes services refer to.
     ///
     /// # Errors
-    /// When no manager responds, or it runs an older release.
+    /// When no manager responds.
     fn query_volumes(&self, names: BTreeSet<DataName>) -> Result<BTreeSet<DataName>, RequestError>;
 
     /// Creates a volume, or returns the existing one with that name.

@@ -71,7 +71,7 @@ impl LocalWorker {
             Ok(removed) => removed.iter().for_each(|what| log::info!("removed leftover {what}")),
             Err(err) => log_chain!(warn, err, "cannot remove leftovers"),
         }
-        let running = adopt_running(host, &tasks);
+        let running = running_tasks(&tasks);
         let mesh_cache = host.mesh_cache();
         let virtual_ips = VirtualIps::load(&host.data, host.state_writer.clone());
         let persisted = || {
@@ -241,14 +241,9 @@ impl Executor {
     }
 }
 
-/// Returns the tasks whose containers run, and makes sure that their devices are recorded.
-fn adopt_running(host: &Host, tasks: &[RecoveredTask]) -> Vec<TaskId> {
+/// The tasks whose containers run.
+fn running_tasks(tasks: &[RecoveredTask]) -> Vec<TaskId> {
     let running =
         tasks.iter().filter(|it| matches!(it.container, RecoveredContainer::Running { .. }));
-    let adopt = |RecoveredTask { task, .. }: &RecoveredTask| {
-        let recorded = host.runtime.adopt_devices(task.id, &task.spec.container.devices);
-        log_err_chain!(warn, recorded, "cannot record the devices of task {}", task.id);
-        task.id
-    };
-    running.map(adopt).collect()
+    running.map(|it| it.task.id).collect()
 }

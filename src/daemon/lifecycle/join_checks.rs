@@ -39,7 +39,6 @@ pub(super) async fn check_addresses(
                  --advertise-addr, or join with the worker token, which needs no open port"
             ).into())
         }
-        // An older leader lacks the call.
         Err(err) => {
             log::warn!("cannot test whether the leader can connect to this node: {err}");
             Ok(())

@@ -25,6 +25,7 @@ use crate::sink::Sink;
 use crate::storage::damage::{ReadError as _, Remedy};
 use crate::storage::identity::Identity;
 use crate::storage::node_files;
+use crate::upgrade_guard;
 
 /// The state that a node can read only while it is unlocked.
 pub(super) struct UnlockedState {
@@ -85,6 +86,10 @@ impl UnlockedState {
                 (credentials, bootstrap_ca, Some(manager))
             }
         };
+        if let Err(refusal) = upgrade_guard::check_nodes(&host.data, manager.as_ref()) {
+            storage.stop();
+            return Err(refusal);
+        }
         let config =
             NodeConfig { identity: identity.clone(), seeds, manager, managers, bootstrap_ca };
         Ok(Self { config, credentials, storage })

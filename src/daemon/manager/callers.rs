@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_channel::Sender;
-use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::WireError;
 use skep_base::error_chain;
@@ -134,11 +134,11 @@ pub(crate) fn decode_response(bytes: &[u8]) -> CommandResult {
 
 /// The feature level that every manager supports.
 fn cluster_level(manager: &Manager) -> u32 {
-    manager.feature_level().max(BASE_LEVEL)
+    manager.feature_level().max(OLDEST_LEVEL)
 }
 
 fn respond_to_manager(responder: &Sender<Vec<u8>>, node: &Node, result: CommandResult) {
-    let level = node.manager().map_or(BASE_LEVEL, cluster_level);
+    let level = node.manager().map_or(OLDEST_LEVEL, cluster_level);
     match wire::encode_response(&CommandResponse::new(result), level) {
         Ok(bytes) => respond(responder, bytes),
         Err(err) => log_chain!(warn, err, "cannot respond to another manager"),

@@ -362,15 +362,15 @@ impl Rpc {
         });
     }
 
-    /// Sends the node's description to the leader if it has changed. A leader of the first release
-    /// accepts one only at the start of a session, so the session restarts for it.
+    /// Sends the node's description to the leader if it has changed. If that fails, the session
+    /// restarts, and so begins with the new description.
     pub(crate) fn describe(&self, description: NodeDescription, session: Option<&Outbox>) {
         let directory = self.shared.directory.lock().clone();
         let description = NodeDescription { outbound_only: directory.outbound_only, ..description };
         if directory.sent_description.is_none_or(|sent| *sent == description) {
             return;
         }
-        let sent = session.filter(|outbox| outbox.level() > BASE_LEVEL).is_some_and(|outbox| {
+        let sent = session.is_some_and(|outbox| {
             wire::encode_description(&description, outbox.level()).is_ok_and(|description| {
                 let (advertise, fence) = (directory.advertise, directory.fence);
                 let registration = Registration {

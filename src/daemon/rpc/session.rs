@@ -21,7 +21,6 @@ use skep_host::peers::{
     Connection, ConnectionError, DialError, Outbox, OutboxReceiver, OutgoingCall, with_timeout,
 };
 use skep_logic::manager::wire::{self, ASSIGNMENTS_BYTES_MAX};
-use skep_model::dispatcher::METERED_LEVEL;
 use skep_model::protocol::peer::{Call, ManagerAddress, Message, Refusal, Registration};
 use smol::future::or;
 
@@ -173,7 +172,7 @@ async fn run(
     }
     let number = shared.next_session_number();
     let (outbox, outbox_rx) = Outbox::new(connection.level());
-    let can_probe = !directory.is_manager && outbox.level() >= reachability::LEVEL;
+    let can_probe = !directory.is_manager;
     if !can_probe {
         shared.directory.lock().outbound_only = None;
     }
@@ -393,9 +392,6 @@ impl<'a> SessionReceiver<'a> {
     ) -> Result<(), ConnectionError> {
         let shared = self.shared;
         let receive = |message| self.receive(message);
-        if connection.level() < METERED_LEVEL {
-            return connection.drive(outbox, receive).await;
-        }
         shared.announce_ping_interval();
         connection.drive_with_intervals(outbox, &shared.ping_intervals.1, receive).await
     }

@@ -109,7 +109,7 @@ impl ReadError for WalError {
 }
 
 /// Quotes a path if a shell would not read it as one word.
-fn shell_word(path: &Path) -> String {
+pub(crate) fn shell_word(path: &Path) -> String {
     let text = path.display().to_string();
     if text.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c)) {
         text

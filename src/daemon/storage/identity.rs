@@ -32,7 +32,7 @@ pub(crate) struct Identity {
     /// The advertise address did not belong to this host when it was configured. A router forwards
     /// it, so it stays valid when the host's own address changes.
     pub(crate) external_address: bool,
-    /// The interface whose address `listen` follows. It has its own file, which older releases ignore.
+    /// The interface whose address `listen` follows. It has its own file.
     #[serde(skip)]
     pub(crate) listen_interface: Option<String>,
 }
@@ -140,7 +140,7 @@ mod tests {
         let v1 = (node, cluster, "10.0.0.1:2377", "0.0.0.0:2377", true);
         state_file::write(&Identity::path(&dir), Kind::NODE, 1, &v1).unwrap();
         let error = skep_base::error_chain::format(&Identity::read(&dir).unwrap_err());
-        assert!(error.contains("node/identity") && error.contains("older than skep 0.1.0"));
+        assert!(error.contains("node/identity") && error.contains("unknown record kind"));
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

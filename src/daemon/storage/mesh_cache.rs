@@ -25,7 +25,7 @@ const FORMAT_VERSION: u16 = 1;
 struct Cached {
     update: Update,
     /// Raises the file's level, so that it keeps the advisory fields for the relay route and the
-    /// hostnames of tasks. Other clusters keep a file that an older release can read.
+    /// hostnames of tasks.
     #[serde(with = "Since::<6>")]
     has_advisory_fields: bool,
     /// Whether the records have the flags of fallback tasks.

@@ -212,7 +212,7 @@ mod tests {
         std::fs::write(&path, bytes_of(&pre_release)).unwrap();
         let error = TaskRecord::read(&data, id).unwrap_err();
         assert!(!error.is_damage(), "the daemon would replace a damaged record");
-        assert!(skep_base::error_chain::format(&error).contains("older than skep 0.1.0"));
+        assert!(skep_base::error_chain::format(&error).contains("unknown record kind"));
         std::fs::remove_dir_all(&dir).unwrap();
     }
 

@@ -55,14 +55,9 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<Content> {
     let mut buffer = [0; 8 << 10];
     while let Some(path) = pending.pop_first() {
         let status = path.symlink_metadata().ok()?;
-        let mut own = DataVersion {
-            modified: to_wall(status.modified().ok()?).0,
-            changed: (status.ctime().saturating_mul(1_000_000) + status.ctime_nsec() / 1_000)
-                .unsigned_abs(),
-            ..<_>::default()
-        };
-        version.modified = version.modified.max(own.modified);
-        version.changed = version.changed.max(own.changed);
+        let changed = status.ctime().saturating_mul(1_000_000) + status.ctime_nsec() / 1_000;
+        version.modified = version.modified.max(to_wall(status.modified().ok()?).0);
+        version.changed = version.changed.max(changed.unsigned_abs());
         let name = path.strip_prefix(&root).ok()?;
         let size = if status.is_dir() { 0 } else { status.len() };
         bytes_left = bytes_left.checked_sub(size)?;
@@ -88,14 +83,10 @@ fn hash_tree(root: &Path, with_access: bool) -> Option<Content> {
         } else if status.is_file() {
             // A container may have replaced the file with a link or a pipe.
             let file = File::options().read(true).custom_flags(O_NOFOLLOW | O_NONBLOCK).open(&path);
-            let (mut file, mut checksum) = (file.ok()?.take(size), crc32fast::Hasher::new());
+            let mut file = file.ok()?.take(size);
             while let count @ 1.. = file.read(&mut buffer).ok()? {
                 add(&buffer[..count]);
-                checksum.update(&buffer[..count]);
             }
-            own.digest = format!("{:08x}", checksum.finalize());
-            let file = (path != root).then(|| (name.to_string_lossy().into_owned(), own));
-            version.files.extend(file);
         }
         let digest = match status.is_dir() {
             true => DIRECTORY.to_owned(),

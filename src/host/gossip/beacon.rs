@@ -9,8 +9,7 @@
 //! gossip handshake and the certificates that follow do the authentication.
 //!
 //! A beacon is valid only from its own source address, duplicates are dropped, and a rate limit
-//! applies. The Hello sent in response is shorter than the beacon. Older releases do not know the
-//! datagram kind and drop it silently.
+//! applies. The Hello sent in response is shorter than the beacon.
 
 use std::collections::VecDeque;
 use std::io;
@@ -111,7 +110,7 @@ mod tests {
         let hex = hex::encode(beacon(1));
         assert_eq!(hex, include_str!("../../../tests/data/wire/beacon-level-6.txt").trim());
         assert!(is_beacon(&beacon(1)));
-        assert_eq!(Header::read(&beacon(1)), None, "older releases must drop it");
+        assert_eq!(Header::read(&beacon(1)), None, "no session may read it");
         assert!(beacon(1).len() > HEADER_BYTES + TAG_BYTES, "a Hello must be shorter");
     }
 

@@ -91,8 +91,8 @@ impl ImageStore {
         Ok(image)
     }
 
-    /// Pulls an image for a task with the credentials that the leader `delivered`. Below feature
-    /// level 3 there are none, and those that this node's API received are used.
+    /// Pulls an image for a task with the credentials that the leader `delivered`. Without any, it
+    /// uses those that this node's API has received.
     ///
     /// With `copies`, it fetches that image from the peers, and contacts the registry only for what
     /// they fail to deliver.

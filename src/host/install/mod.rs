@@ -9,3 +9,6 @@ pub mod stored_level;
 pub mod systemd;
 pub mod uninstall;
 pub mod upgrade;
+
+/// The file in the data root with which the user allows an upgrade that skips a release.
+pub const DIRECT_UPGRADE_FILE: &str = "allow-direct-upgrade";

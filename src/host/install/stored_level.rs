@@ -10,14 +10,9 @@ use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::encoding::wire::{Frame, Kind};
 use skep_os::disk::state_file::{self, StateFileError};
 
-use crate::data::volume::has_options;
-
 const FILE: &str = "feature-level";
 
-/// The level that added the driver options of volumes.
-const VOLUME_OPTIONS_LEVEL: u32 = 2;
-
-/// The highest level of the log, the task records and the volumes.
+/// The highest level of the log and the task records.
 /// Ignores files that no release can read.
 #[must_use]
 pub fn required(data_root: &Path) -> u32 {
@@ -25,9 +20,7 @@ pub fn required(data_root: &Path) -> u32 {
     let records =
         tasks.filter_map(|task| state_file::load(&task.path().join("task"), Kind::TASK).ok()?);
     let level = |(version, _)| Frame { kind: Kind::TASK, version, payload: &[] }.level();
-    let volumes = fs::read_dir(data_root.join("volumes")).into_iter().flatten().flatten();
-    let volumes = volumes.filter(|it| has_options(&it.path())).map(|_| VOLUME_OPTIONS_LEVEL);
-    records.map(level).chain(volumes).fold(log_level(&data_root.join("raft")), u32::max)
+    records.map(level).fold(log_level(&data_root.join("raft")), u32::max)
 }
 
 /// Records the cluster's level in the log's directory if it has risen.
@@ -41,7 +34,9 @@ pub fn record(log_dir: &Path, level: u32) -> Result<(), StateFileError> {
     state_file::replace_bytes(&log_dir.join(FILE), format!("{level}\n").as_bytes())
 }
 
-fn log_level(log_dir: &Path) -> u32 {
+/// The cluster's level as a manager has recorded it. Release 0.1.0 has recorded none.
+#[must_use]
+pub fn log_level(log_dir: &Path) -> u32 {
     let text = fs::read_to_string(log_dir.join(FILE)).unwrap_or_default();
     text.trim().parse().unwrap_or(BASE_LEVEL)
 }

@@ -27,8 +27,18 @@ use crate::net::{Net, NetConfig};
 const LOCK: &str = "lock";
 
 /// The entries of a data root and of an exec root.
-const DATA_ROOT_ENTRIES: [&str; 9] =
-    ["containers", "images", "node", "raft", "sealed", "tasks", staging::DIR, "volumes", LOCK];
+const DATA_ROOT_ENTRIES: [&str; 10] = [
+    super::DIRECT_UPGRADE_FILE,
+    "containers",
+    "images",
+    "node",
+    "raft",
+    "sealed",
+    "tasks",
+    staging::DIR,
+    "volumes",
+    LOCK,
+];
 const EXEC_ROOT_ENTRIES: [&str; 26] = [
     "all.sock",
     "allro.sock",

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 use skep_base::encoding::schema::BASE_LEVEL;
+use skep_base::encoding::{OLDEST_LEVEL, OLDEST_RELEASE};
 use skep_base::io_error::ignore_not_found;
-use skep_model::engine::upgrade;
 use skep_os::child::{self, ChildError};
 use skep_os::file_system::FileSystem;
 
@@ -39,9 +39,6 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Makes skep print the highest feature level that it supports, or the level that a data root needs.
 pub const LEVEL_FLAG: &str = "--feature-level";
 
-/// The feature level of the first release that reads a configuration file.
-const CONFIG_FILE_LEVEL: u32 = 6;
-
 /// The start of the output of `--version`.
 const VERSION_PREFIX: &str = "skep version ";
 
@@ -54,11 +51,16 @@ pub enum UpgradeError {
     /// The file is not skep, or is built for another architecture.
     #[error("{path} is not a skep binary for this host: {reason}", path = .path.display())]
     NotSkep { path: PathBuf, reason: String },
+    /// The binary could not share a cluster with this release.
+    #[error(
+        "skep {0} is too old to replace this release, so nothing was changed: install \
+         {OLDEST_RELEASE} or later"
+    )]
+    Unsupported(String),
     /// The binary cannot read this node's data.
     #[error(
         "skep {version} supports only feature level {supported}, but this node has data of level \
-         {needed}: the rollback window has ended, or a volume has driver options. Install a newer \
-         release"
+         {needed}: the rollback window has ended. Install a newer release"
     )]
     TooOld {
         /// The binary's version.
@@ -71,9 +73,6 @@ pub enum UpgradeError {
     /// The binary does not accept the daemon's configuration file.
     #[error("skep {version} cannot use the configuration file, so nothing was changed: {reason}")]
     Config { version: String, reason: String },
-    /// The binary could not report the result of a manager's upgrade.
-    #[error("skep {0} is too old for --cluster: run its install.sh on each node")]
-    NoClusterUpgrade(String),
     /// Signals could not be blocked for the critical section.
     #[error("cannot block signals")]
     Signals(#[source] io::Error),
@@ -230,29 +229,24 @@ fn prepare(
     staged: &Path,
     required: Requirements<'_>,
 ) -> Result<Upgraded, UpgradeError> {
-    let Requirements { data_level: needed, config_args, rejoin } = required;
+    let Requirements { data_level: needed, config_args, .. } = required;
     copy(file, staged)?;
     let (new, old) = (version(staged, file)?, version(program, program)?);
     let supported = supported_level(staged);
+    if supported < OLDEST_LEVEL {
+        return Err(UpgradeError::Unsupported(new));
+    }
     if supported < needed {
         return Err(UpgradeError::TooOld { version: new, supported, needed });
     }
-    if rejoin.is_some() && supported < upgrade::LEVEL {
-        return Err(UpgradeError::NoClusterUpgrade(new));
-    }
-    if let Some(Err(reason)) = config_args.map(|args| validate_config(staged, supported, args)) {
+    if let Some(Err(reason)) = config_args.map(|args| validate_config(staged, args)) {
         return Err(UpgradeError::Config { version: new, reason });
     }
     Ok(Upgraded { old, new })
 }
 
-/// Lets a binary of feature level `level` check the configuration of a daemon with these arguments.
-fn validate_config(program: &Path, level: u32, args: &[String]) -> Result<(), String> {
-    if level < CONFIG_FILE_LEVEL {
-        return Err("that release would ignore it; move the settings to options of skep daemon, \
-                    and remove the file"
-            .to_owned());
-    }
+/// Lets a binary check the configuration of a daemon with these arguments.
+fn validate_config(program: &Path, args: &[String]) -> Result<(), String> {
     let output =
         child::run(Command::new(program).args(args).arg("--validate"), b"", VERSION_TIMEOUT)
             .map_err(|error| error.to_string())?;
@@ -339,7 +333,12 @@ mod tests {
     use super::*;
 
     fn program(path: &Path, output: &str) {
-        fs::write(path, format!("#!/bin/sh\necho {output}\n")).unwrap();
+        program_at_level(path, output, OLDEST_LEVEL);
+    }
+
+    fn program_at_level(path: &Path, output: &str, level: u32) {
+        let script = format!("[ $1 = {LEVEL_FLAG} ] && echo {level} || echo {output}");
+        fs::write(path, format!("#!/bin/sh\n{script}\n")).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
@@ -375,6 +374,9 @@ mod tests {
                 .to_string()
                 .starts_with("cannot write")
         );
+        program_at_level(&other, "skep version 0.9.0", OLDEST_LEVEL - 1);
+        let error = upgrade_with_retry(&other, &installed).unwrap_err().to_string();
+        assert!(error.contains("0.9.0 is too old") && error.contains("install 0.10.0"), "{error}");
         assert!(!dir.join("skep.upgrade").exists(), "a partial copy was left behind");
         assert!(fs::read_to_string(&installed).unwrap().contains("version 1"));
         program(&new, "skep version 2");

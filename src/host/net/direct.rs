@@ -17,10 +17,6 @@
 //! each to 65,535 entries; further flows use the proxy. Only the proxy can rewrite the packet that
 //! an ICMP error quotes, so a conntrack mark sends those errors there.
 //!
-//! Releases before 0.7.0 replace the daemon's table with one that sends each packet for a virtual IP
-//! to the proxy. A second table therefore translates the packets of open connections before that
-//! rule, so that they survive a rollback. It has no state, and stays until the next reboot then.
-//!
 //! The node is a router on this path, so packets need IP forwarding and a TTL above 1, and pass the
 //! host's firewall. While a firewall blocks task traffic, open flows stall. If it starts to block
 //! while the daemon is down, new flows fail too.
@@ -172,22 +168,6 @@ table ip skep_resets {{
 		{key} @recent_ports drop
 	}}
 }}
-"
-    )
-}
-
-/// The name of the table that carries open connections through a rollback.
-pub(super) fn rollback_table(names: &Names) -> String {
-    format!("ip {}_rollback", names.table)
-}
-
-pub(super) fn render_rollback_table(names: &Names) -> String {
-    let table = rollback_table(names);
-    format!(
-        "add table {table}
-flush table {table}
-add chain {table} prerouting {{ type filter hook prerouting priority mangle - 10; }}
-add rule {table} prerouting ct mark {TCP_FLOW:#010x} ct direction original meta l4proto tcp ip daddr set ct reply ip saddr
 "
     )
 }

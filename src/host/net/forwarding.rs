@@ -127,7 +127,7 @@ impl Net {
         !self.config.allow_transit && self.marker().exists()
     }
 
-    /// The file holds the previous value of the setting, which older releases read after a rollback.
+    /// The file holds the previous value of the setting.
     fn write_marker(&self) -> Result<()> {
         let path = self.marker();
         fs::write(&path, "0").map_err(|source| NetError::File { operation: "write", path, source })

@@ -230,10 +230,6 @@ impl Net {
         let mtu = mtu::uplink_mtu(&mut socket).map_err(NetError::Host)?.unwrap_or(MTU_MAX).into();
         let net =
             Self { config, names, nft, mtu, table: Mutex::default(), shared: Mutex::default() };
-        // Releases up to 0.7.0 left multicast enabled, and their tasks may still run.
-        for link in net.task_links(&mut socket)? {
-            log_err_chain!(warn, socket.disable_multicast(&link), "Avahi may use a task's link");
-        }
         net.recover_forwarding()?;
         net.replace_table(&mut socket, &mut net.table.lock())?;
         net.shared_dirs()?.into_iter().for_each(|dir| net.watch_tunnel(dir));

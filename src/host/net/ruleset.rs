@@ -70,7 +70,7 @@ pub(crate) fn render(names: &Names, state: &NetState) -> String {
     let Names { table, link_prefix: prefix, gateway, mark, syn_log_group, udp_log_group, .. } =
         names;
     let proxy = format!("tproxy ip to {gateway}:{MESH_PORT} meta mark set {mark:#010x} accept");
-    let (direct, rollback) = (direct::render_table(names), direct::render_rollback_table(names));
+    let direct = direct::render_table(names);
     let flush: String =
         SETS.iter().map(|(set, _)| format!("flush set inet {table} {set}\n")).collect();
     let sets: String =
@@ -123,7 +123,7 @@ table inet {table} {{
 		oifname "{prefix}*" meta l4proto udp ip saddr @tasks ct mark set {PROXIED_FLOW} delete @udp_by_task {{ {FLOW} }}
 	}}
 {link_local}{forwarding}}}
-{flush}{elements}{rollback}"#
+{flush}{elements}"#
     )
 }
 
@@ -191,7 +191,8 @@ pub(crate) fn render_remove(names: &Names, elements: &NetState) -> String {
 /// Renders an idempotent transaction that removes the tables.
 #[must_use]
 pub(crate) fn render_teardown(names: &Names) -> String {
-    let tables = [format!("inet {}", names.table), direct::rollback_table(names)];
+    // Release 0.10.0 creates the second table, which stays through an upgrade.
+    let tables = [format!("inet {}", names.table), format!("ip {}_rollback", names.table)];
     tables.map(|table| format!("add table {table}\ndelete table {table}\n")).concat()
 }
 

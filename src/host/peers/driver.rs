@@ -192,7 +192,6 @@ async fn send_loop(
         // A change follows the queued frames, because a session must begin with its registration.
         match or(or(pong, due), or(frame, changed)).await {
             Outgoing::Pong(timestamp) => sender.queue(&Message::Pong(timestamp))?,
-            // An older leader does not know the message.
             Outgoing::Interval(interval) if interval == pings.announced.get() => continue,
             Outgoing::Interval(interval) => {
                 pings.announced.set(interval);

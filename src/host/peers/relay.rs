@@ -27,7 +27,7 @@ pub enum RelayError {
     Connect(#[source] io::Error),
     #[error("the relay does not respond (is its port open?)")]
     Timeout,
-    #[error("the relay closed the connection (does that manager run an older release?)")]
+    #[error("the relay closed the connection")]
     Closed(#[source] io::Error),
     #[error("cannot authenticate the relay")]
     Authentication(#[source] Box<DialError>),

@@ -9,7 +9,7 @@
 use std::path::Path;
 
 use serde_json::{Map, Value, json};
-use skep_base::exec_protocol::{FLAG_AWAIT, INIT_PATH};
+use skep_base::exec_protocol::INIT_PATH;
 use skep_model::service::{Confinement, DeviceRule, Ulimit};
 
 use super::error::RuntimeError;
@@ -153,6 +153,12 @@ pub(super) fn config(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
 
 fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.inputs.container;
+    // The job has already run, and its stored command may be incomplete.
+    if spec.options.await_attach {
+        return Err(RuntimeError::Spec(
+            "this job of an earlier 'compose run' cannot start again: create a new one".to_owned(),
+        ));
+    }
     let mut argv = parts.inputs.argv();
     if argv.is_empty() {
         return Err(RuntimeError::Spec(
@@ -161,9 +167,6 @@ fn process(parts: &BundleInputs<'_>) -> Result<Value, RuntimeError> {
     }
     if parts.init {
         argv.splice(0..0, [INIT_PATH, "--"].map(str::to_owned));
-    }
-    if parts.inputs.container.options.await_attach {
-        argv.splice(0..0, [INIT_PATH, FLAG_AWAIT].map(str::to_owned));
     }
     let env = parts.inputs.env(parts.hostname);
     if let Some(invalid) = argv.iter().chain(&env).find(|value| value.contains('\0')) {

@@ -131,14 +131,14 @@ impl Orphan {
 
 impl Runtime {
     /// Records the grace period that applies if the container's shim dies.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
-    pub fn record_grace(&self, task: TaskId, grace: Option<Span>) -> Result<(), RuntimeError> {
+    pub(super) fn record_grace(
+        &self,
+        task: TaskId,
+        grace: Option<Span>,
+    ) -> Result<(), RuntimeError> {
         let path = self.paths(task).stop_grace();
-        let text = grace.map(|grace| grace.0.to_string());
-        let changed = text.filter(|text| !fs::read_to_string(&path).is_ok_and(|old| old == *text));
-        changed.map_or(Ok(()), |text| fs::write(&path, text).context("write", &path))
+        let Some(grace) = grace else { return Ok(()) };
+        fs::write(&path, grace.0.to_string()).context("write", &path)
     }
 }
 

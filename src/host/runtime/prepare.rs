@@ -121,7 +121,7 @@ impl Runtime {
         let hostname = &inputs.hostname(task);
         write_etc_files(inputs, paths, hostname, mounts)?;
         let init = spec.init == Some(true);
-        if init || spec.options.await_attach {
+        if init {
             mounts.push(BindMount::bind(&self.config.exe, INIT_PATH, true));
         }
         let workdir = workdir(inputs.workdir(), dir)?;

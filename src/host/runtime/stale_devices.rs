@@ -102,12 +102,6 @@ impl Runtime {
         serde_json::from_slice(&bytes).map_err(std::io::Error::from).context("read", &path)
     }
 
-    /// Records the present devices of a running task that an older release has started.
-    pub fn adopt_devices(&self, task: TaskId, requested: &[Device]) -> Result<(), RuntimeError> {
-        let paths = self.paths(task);
-        if paths.device_sources().exists() { Ok(()) } else { write_sources(&paths, requested) }
-    }
-
     /// Deletes the container if it has not started and its paths name other devices now. Returns
     /// whether it did. The task must then be prepared again.
     pub fn discard_if_devices_changed(&self, task: TaskId) -> Result<bool, RuntimeError> {

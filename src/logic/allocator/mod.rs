@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use skep_base::id::{NetworkId, ServiceId};
-use skep_model::container;
 use skep_model::network::{GWBRIDGE, Network};
 use skep_model::problem::Problem;
 use skep_model::service::{EndpointMode, Port, PublishMode, Service, ServiceSpec};
@@ -68,7 +67,7 @@ pub(crate) fn ports(
 ) -> Result<Vec<Port>, PortError> {
     let others = || store.services().filter(|service| service.id != id);
     let mut leased: Vec<Port> = Vec::with_capacity(spec.endpoint.ports.len());
-    let needs_ports = !(spec.stopped && releases_ports(store));
+    let needs_ports = !spec.stopped;
     for port in &spec.endpoint.ports {
         let is_taken = |it: &Arc<Service>| conflict(port, it).filter(|_| !is_idle(store, it));
         if port.published != 0
@@ -119,11 +118,6 @@ pub(crate) fn ports(
     Ok(leased)
 }
 
-/// A leader of an older release would still publish the ports of a stopped service.
-fn releases_ports(store: &Store) -> bool {
-    store.cluster().is_some_and(|it| it.feature_level >= container::LEVEL)
-}
-
 /// Whether others may take the service's ports: it is stopped, or its containers stay exited.
 fn is_idle(store: &Store, service: &Service) -> bool {
     let (spec, tasks) = (&service.spec, || store.tasks_of_service(service.id));
@@ -133,7 +127,7 @@ fn is_idle(store: &Store, service: &Service) -> bool {
             && tasks().any(|it| !it.is_outdated(service))
             && tasks().all(|it| it.status.state.is_terminal() && it.desired > TaskState::Running)
     };
-    releases_ports(store) && (spec.stopped || has_exited())
+    spec.stopped || has_exited()
 }
 
 /// The other services that publish one of `ports`, and are not stopped.

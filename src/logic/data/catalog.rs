@@ -9,20 +9,17 @@ use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeDescription, NodeState};
 use skep_model::object::Stored;
-use skep_model::problem::Problem;
 use skep_model::project_record::{self, ProjectRecord};
 use skep_model::resource::Resource;
-use skep_model::service::{Labels, Service, ServiceSpec};
+use skep_model::service::{Labels, Service};
 use skep_model::standby::Standby;
 use skep_model::task::Task;
 use skep_model::volume::{Claim, NodeVolume};
-use skep_model::volume_copy::LEVEL;
-use skep_model::volume_move::{ERROR_BYTES_MAX, VolumeMove};
+use skep_model::volume_move::VolumeMove;
 
-use super::{LocalData, local_data, mounted_names};
+use super::mounted_names;
 use crate::scheduler::NodeTable;
 use crate::store::Store;
-
 use crate::view::View;
 use crate::volume_record::VolumeRecord;
 
@@ -134,11 +131,6 @@ impl<'a> Catalog<'a> {
             && nodes.all(|node| node.feature_level() >= level)
     }
 
-    /// The error as the record of a move or a standby keeps it.
-    pub(crate) fn stored_error(&self, error: Problem) -> Problem {
-        error.truncated(ERROR_BYTES_MAX)
-    }
-
     /// The volumes and bind sources that a node reports.
     pub(crate) fn reports(&self, node: NodeId) -> impl Iterator<Item = &'a NodeVolume> + use<'a> {
         let deferred = self.deferred.and_then(|all| all.get(&node));
@@ -196,13 +188,6 @@ impl<'a> Catalog<'a> {
 
     pub(crate) fn service(&self, name: &str) -> Option<&'a Service> {
         self.store.service_named(&Name::new(name).ok()?).map(AsRef::as_ref)
-    }
-
-    /// A task's local data. Bind sources count only once every manager knows their claims.
-    pub(crate) fn data_of(&self, spec: &ServiceSpec, task: &Task) -> Vec<LocalData> {
-        let mut data = local_data(spec, task);
-        data.retain(|it| !it.name.is_bind() || self.has_level(LEVEL, &[]));
-        data
     }
 
     /// The unfinished tasks that mount the data under this claim.

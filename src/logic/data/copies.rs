@@ -8,7 +8,7 @@ use skep_model::data_name::DataName;
 use skep_model::node::Node;
 use skep_model::problem::Problem;
 use skep_model::standby;
-use skep_model::volume_copy::{BIND_LEVEL, ClaimedCopy, Claims, LEVEL, Mismatch, Stamp};
+use skep_model::volume_copy::{ClaimedCopy, Claims, Mismatch, Stamp};
 use skep_model::volume_move::Phase;
 
 use super::{Catalog, writes_data_to};
@@ -83,9 +83,7 @@ impl Catalog<'_> {
 
     /// Records that the user has chosen the claimed copy in the entry with this index.
     pub(crate) fn record_choice(&mut self, name: &DataName, index: u64) {
-        if self.has_level(BIND_LEVEL, &[]) {
-            self.edit(name).set_chosen_at(index);
-        }
+        self.edit(name).set_chosen_at(index);
     }
 
     /// Why no task may use the claimed copy on a node, with the remedy.
@@ -135,9 +133,6 @@ impl Catalog<'_> {
         } else if is_lost {
             let words = format!("import a backup on {host} unless the data is there, and run");
             Relocation { words, command: release, ..run }
-        } else if name.is_bind() && !self.has_level(BIND_LEVEL, &[from, to.unwrap_or(from)]) {
-            let words = format!("scale its services to zero, copy the files to {host}, and run");
-            Relocation { words, command: release, ..run }
         } else {
             Relocation { command: Some(format!("skep volume move {data} {host}")), ..run }
         }
@@ -153,14 +148,14 @@ impl Catalog<'_> {
         });
         let (store, host) = (self.store, self.node_name(to));
         for name in roots.iter().chain(inner.keys()) {
-            let level = if name.is_bind() { BIND_LEVEL } else { LEVEL };
-            let has_stamp = roots.contains(name) && self.has_level(level, &[to]);
             let generation = self.generation_on(from, name);
             let record = self.edit(name);
             record.transfer(from, to, &host);
             record.supersede(from);
             record.reinstate(|node| store.node(node).is_none());
-            if let Some(id) = id.filter(|_| has_stamp) {
+            if let Some(id) = id
+                && roots.contains(name)
+            {
                 record.observe_generation(generation);
                 record.issue_generation(to, Stamp::of_move(id, name));
             } else if name.is_bind() && record.copies.contains_key(&from) {
@@ -199,8 +194,7 @@ impl Catalog<'_> {
         for (name, record) in &records {
             let has_standby = self.standbys().iter().any(|it| it.covers(name));
             for (node, copy) in record.copies.iter().filter(|it| record.is_claimed_on(*it.0)) {
-                let has_standby = has_standby && self.has_level(standby::LEVEL, &[*node]);
-                let is_unwritten = self.has_level(BIND_LEVEL, &[*node]) && self.is_unwritten(name);
+                let is_unwritten = self.is_unwritten(name);
                 let mut copy = ClaimedCopy { has_standby, is_unwritten, ..*copy };
                 // The target of a move gets its generation only once tasks may use its copy. An
                 // abort gives that generation to the source, and two copies with it would look like
@@ -253,7 +247,7 @@ pub(crate) fn copy_problem<'a>(
     has_standby: bool,
 ) -> Option<Problem> {
     let claim = record.claims.iter().find(|claim| claim.node == node.id)?;
-    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let claimed = record.copies.get(&node.id);
     let found = node.volume(name).map(|volume| volume.stamp);
     let mismatch = match claimed {
         _ if record.is_missing(claim) && found.is_none() => Some(Mismatch::Missing),
@@ -274,7 +268,7 @@ fn newer_copy<'a>(
     node: &Node,
     mut nodes: impl Iterator<Item = &'a Node>,
 ) -> Option<Problem> {
-    let claimed = record.copies.get(&node.id).filter(|_| node.feature_level() >= LEVEL);
+    let claimed = record.copies.get(&node.id);
     let found = node.volume(name).map(|volume| volume.stamp);
     // Only a leader issues generations, so such a copy was in use at a time that the store has lost.
     let is_newer = |other: &&Node| {
@@ -311,12 +305,11 @@ mod tests {
 
     /// Whether node 1, which reports `found`, may not use its claimed copy 1 of generation 1. Node 2
     /// has a released copy of generation `other`, and the store has issued generation 2.
-    fn has_problem(level: u32, found: u64, other: u64) -> bool {
+    fn has_problem(found: u64, other: u64) -> bool {
         let node = |id, stamp| {
             let mut node = fixture::node(id);
             let volume = NodeVolume { name: "data".into(), local: true, stamp, ..<_>::default() };
             node.description.volumes = Some(vec![volume]);
-            node.description.feature_level = Some(level);
             node
         };
         let nodes = [
@@ -338,11 +331,11 @@ mod tests {
 
     #[test]
     fn a_released_copy_is_newer_only_with_a_generation_that_the_store_never_issued() {
-        assert_eq!([2, 3].map(|other| has_problem(LEVEL, 1, other)), [false, true]);
+        assert_eq!([2, 3].map(|other| has_problem(1, other)), [false, true]);
     }
 
     #[test]
-    fn the_copy_of_a_node_below_the_feature_level_is_not_checked() {
-        assert_eq!([LEVEL - 1, LEVEL].map(|level| has_problem(level, 0, 0)), [false, true]);
+    fn a_copy_without_the_claimed_id_may_not_be_used() {
+        assert!(has_problem(0, 0));
     }
 }

@@ -20,6 +20,7 @@ use skep_model::service::{Service, ServiceSpec};
 use skep_model::task::Task;
 use skep_model::volume::Claim;
 
+use super::local_data;
 use super::{Catalog, Group, LocalData, image_volumes, suggests_promotion};
 use crate::scheduler::constraint::satisfies_constraints;
 
@@ -46,7 +47,7 @@ pub(crate) fn locate(
     task: &Task,
 ) -> Result<Option<Location>, Problem> {
     let mut location: Option<Location> = None;
-    let mut own = catalog.data_of(&service.spec, task);
+    let mut own = local_data(&service.spec, task);
     own.extend(image_volumes::imported(catalog, task));
     let of_data = own
         .iter()

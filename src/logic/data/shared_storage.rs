@@ -12,6 +12,7 @@ use skep_model::lease::Lease;
 use skep_model::service::{Mode, Mount, MountKind, OnDisconnect, ServiceSpec};
 use skep_model::task::Task;
 
+use super::local_data;
 use super::standby::lease::has_quorum_without;
 use super::{Catalog, named_mounts, writes_data_to};
 use crate::scheduler::meets_constraints;
@@ -76,7 +77,7 @@ fn is_shared_bind(task: &Task, mount: &Mount) -> bool {
 
 /// Whether the task has local data, for which a replacement would wait.
 fn is_pinned(catalog: &Catalog<'_>, spec: &ServiceSpec, task: &Task, node: NodeId) -> bool {
-    let data = catalog.data_of(spec, task);
+    let data = local_data(spec, task);
     data.iter().any(|it| it.makes_claim && !catalog.is_remote(node, &it.name))
 }
 

@@ -32,9 +32,8 @@ impl Machine {
         Self { address: request.source.ip(), instance: request.instance }
     }
 
-    /// An older release sends no instance, so only its address identifies it.
-    fn is_same(self, other: Self) -> bool {
-        self.instance == other.instance && (self.instance != 0 || self.address == other.address)
+    const fn is_same(self, other: Self) -> bool {
+        self.instance == other.instance
     }
 }
 

@@ -57,9 +57,9 @@ pub struct SessionRequest {
     pub feature_level: u32,
     /// This is the first session since the node's daemon started.
     pub restarted: bool,
-    /// The highest fence that the node has accepted. An older release reports none.
+    /// The highest fence that the node has accepted.
     pub fence: Fence,
-    /// Identifies the start of the node's daemon. An older release reports 0.
+    /// Identifies the start of the node's daemon.
     pub instance: u64,
 }
 

@@ -23,7 +23,6 @@ pub(super) fn view(architectures: &[&str]) -> View {
         let mut node = fixture::node(id);
         node.description.hostname = format!("n{id}");
         node.description.platform = platform(arch);
-        node.description.feature_level = Some(super::tags::LEVEL);
         (Arc::new(node), NodeState::Ready)
     });
     let voters = [NodeId::new(1), NodeId::new(2)].into();

@@ -12,9 +12,6 @@ use super::platforms::platforms_of;
 use super::{ImageCopy, Survey, copies};
 use crate::view::View;
 
-/// The feature level of the first release whose nodes fetch images from each other.
-pub(super) const LEVEL: u32 = 5;
-
 /// What a loaded image means for a service that is being created or updated.
 #[derive(Debug)]
 pub enum Choice<'a> {
@@ -37,10 +34,6 @@ pub fn choose<'a>(
     requested: &Reference,
     current: Option<&Reference>,
 ) -> Choice<'a> {
-    // An older node finds a loaded image only by its tag.
-    if view.nodes.iter().any(|(node, _)| node.feature_level() < LEVEL) && view.nodes.len() > 1 {
-        return Choice::None;
-    }
     let mut all = copies(view, survey, requested);
     let current = current.filter(|it| it.name() == requested.name());
     // Only the node that has loaded an image has its tag, and that node may be lost.
@@ -342,13 +335,6 @@ mod tests {
         assert_eq!(choice(&view, &[(3, untagged(5))], ""), "none");
         add_service(&mut view, 1, &format!("app:1@{}", Digest([5; 32])), &[3]);
         assert_eq!(choice(&view, &[(3, untagged(5))], ""), "pin 5");
-    }
-
-    #[test]
-    fn a_cluster_with_an_older_node_keeps_using_tags() {
-        let mut view = view(&["amd64"; 2]);
-        Arc::make_mut(&mut view.nodes[1].0).description.feature_level = Some(LEVEL - 1);
-        assert_eq!(choice(&view, &[(1, image(1))], ""), "none");
     }
 
     #[test]

@@ -17,11 +17,11 @@ use skep_model::container::ContainerStanding;
 use skep_model::data_name::DataName;
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;
-use skep_model::protocol::delivery::{Delivery, Key, LEVEL};
+use skep_model::protocol::delivery::{Delivery, Key};
 use skep_model::standby;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume;
-use skep_model::volume_copy::{self, Claims};
+use skep_model::volume_copy::Claims;
 use skep_model::volume_move;
 
 use super::delivery::{self, DeliverySettings, Recipient};
@@ -189,13 +189,12 @@ impl Dispatch {
             let changed = std::mem::take(&mut session.changed);
             let has_tasks = complete || !changed.is_empty();
             let recheck = std::mem::take(&mut session.recheck);
-            let (delivery, is_new) = if session.level >= LEVEL && (has_tasks || recheck) {
+            let (delivery, is_new) = if has_tasks || recheck {
                 session.recipient.next_delivery(store, settings, *node, complete)
             } else {
                 (Delivery::default(), false)
             };
-            let may_differ =
-                session.level >= volume_copy::LEVEL && (complete || has_changed_claims);
+            let may_differ = complete || has_changed_claims;
             let claims = may_differ.then(|| (*all_claims).get(node).cloned().unwrap_or_default());
             let claims = claims.filter(|claims| complete || *claims != session.sent_claims);
             if let Some(claims) = &claims {

@@ -3,22 +3,28 @@
 //! Each node reports the highest level it supports when it opens a session. The leader raises the
 //! cluster's level once all managers and all connected workers have supported a higher one for
 //! [`RAISE_AFTER`], or when the user finalizes the upgrade. Until then every node can roll back.
+//! A store below [`OLDEST_LEVEL`] rises to that level at once, because no older node can connect.
 //!
 //! **Invariant:** the level never falls, and a manager that does not support it stops, because it
 //! could not decode the entries that follow. An older worker stays a member, and runs only the
 //! tasks that it can decode.
 
-use skep_base::encoding::schema::BASE_LEVEL;
+use std::collections::BTreeMap;
+
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Span, Time};
 use skep_model::cluster::Cluster;
 use skep_model::entry::{Change, Precondition};
+use skep_model::node::Node;
 use skep_model::object::{Object, ObjectId};
 use skep_model::problem::Problem;
+use skep_raft::io::Payload;
 
 use super::command::{CommandOutcome, Request};
 use super::io::Output;
 use super::{Manager, migration};
+use crate::codec;
 use crate::command::CommandError;
 use crate::command::Reply;
 
@@ -47,6 +53,45 @@ pub(super) struct ScheduledRaise {
 }
 
 impl Manager {
+    /// Raises the level of a store from a direct upgrade or from an old backup. If the write fails,
+    /// the next step repeats it.
+    pub(super) fn raise_to_oldest_level(&mut self, now: Now) {
+        if let Some(old) = self.leader.planned.cluster()
+            && old.feature_level < OLDEST_LEVEL
+        {
+            let cluster = Cluster { feature_level: OLDEST_LEVEL, ..old.as_ref().clone() };
+            self.write_internal(now, self.raise_changes(cluster));
+        }
+    }
+
+    /// The names of the other nodes whose last known release is too old to connect to this one.
+    ///
+    /// Uncommitted entries count too, because a restarted manager may not know that the entry with a
+    /// node's upgrade was committed.
+    #[must_use]
+    pub fn unsupported_nodes(&self) -> Vec<String> {
+        let mut nodes: BTreeMap<NodeId, Node> =
+            self.committed.nodes().map(|node| (node.id, Node::clone(node))).collect();
+        for entry in self.raft.entries_after(self.committed.index()) {
+            let Payload::Command(data) = &entry.payload else { continue };
+            for change in codec::decode_entry(data).map_or(Vec::new(), |entry| entry.changes) {
+                if let Change::Put(Object::Node(node)) = change {
+                    nodes.insert(node.id, *node);
+                } else if let Change::Remove(ObjectId::Node(id)) = change {
+                    nodes.remove(&id);
+                }
+            }
+        }
+        nodes.remove(&self.config.node);
+        // A node has no version and no level until its first session.
+        let has_connected = |node: &&Node| !node.description.engine_version.is_empty();
+        let connected = nodes.values().filter(has_connected);
+        connected
+            .filter(|node| node.feature_level() < OLDEST_LEVEL)
+            .map(Node::display_name)
+            .collect()
+    }
+
     /// Raises the cluster's level when the rollback window has passed.
     pub(super) fn raise_level(&mut self, now: Now) {
         let Some(cluster) = self.leader.planned.cluster() else { return };
@@ -102,11 +147,6 @@ impl Manager {
         CommandError::Precondition(
             Problem::new(cause).run(format!("{first}run"), "skep upgrade --finalize"),
         )
-    }
-
-    /// Refuses a change that needs a higher feature level than the log has.
-    pub(super) fn require_level(&self, needed: u32) -> Result<(), CommandError> {
-        if self.log_level() < needed { Err(self.level_too_low(needed)) } else { Ok(()) }
     }
 
     /// What the user must do about each manager that is not known to support `level`.
@@ -178,7 +218,7 @@ impl Manager {
     /// The level at which the leader encodes its next entry.
     pub(super) fn log_level(&self) -> u32 {
         let cluster = self.leader.planned.cluster().or(self.committed.cluster());
-        cluster.map_or(self.config.feature_level, |it| it.feature_level).max(BASE_LEVEL)
+        cluster.map_or(self.config.feature_level, |it| it.writable_level())
     }
 
     /// Checks that this manager supports the committed level.

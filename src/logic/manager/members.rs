@@ -155,7 +155,7 @@ mod tests {
             report_batch: Span::from_millis(100),
             snapshot_after_bytes: 1 << 20,
             advertise: "10.0.0.1:2377".to_owned(),
-            feature_level: 1,
+            feature_level: skep_base::encoding::OLDEST_LEVEL,
             timing: Timing::default(),
         };
         let mut manager = Manager::new(config, Recovered::default(), NOW).unwrap();

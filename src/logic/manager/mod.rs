@@ -227,6 +227,7 @@ impl Manager {
             }
         } else if can_propose {
             self.write_initial_objects(now);
+            self.raise_to_oldest_level(now);
             self.record_new_epoch(now);
             self.reconcile_members(now);
             self.run_maintenance(now);

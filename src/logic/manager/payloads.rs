@@ -81,9 +81,8 @@ impl Manager {
         self.remove(request, ObjectId::Config(id), old.meta.version)
     }
 
-    /// Checks that the cluster can deliver the container's secrets and configs.
+    /// Checks the container's references to secrets and configs.
     pub(super) fn check_files(&self, container: &ContainerSpec) -> Result<(), CommandError> {
-        self.require_level(container.implicit_level())?;
         self.leader.planned.check_files(container).map_err(CommandError::Invalid)
     }
 

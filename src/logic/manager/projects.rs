@@ -5,7 +5,7 @@ use skep_model::entry::Change;
 use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::object::{Object, ObjectId};
-use skep_model::project_record::{LEVEL, ProjectRecord, RESOURCE_KIND, evicted};
+use skep_model::project_record::{ProjectRecord, RESOURCE_KIND, evicted};
 use skep_model::resource::Resource;
 use skep_model::service::ServiceSpec;
 
@@ -14,9 +14,10 @@ use super::Manager;
 impl Manager {
     /// The changes that share an entry with the removal. None if the record is from a newer release.
     pub(super) fn record_in_project(&mut self, spec: &ServiceSpec) -> Option<Vec<Change>> {
-        let is_recorded = spec.kind() == ServiceKind::Compose && self.log_level() >= LEVEL;
-        let (name, store) =
-            (label::PROJECT.get(&spec.labels).filter(|_| is_recorded)?, &self.leader.planned);
+        if spec.kind() != ServiceKind::Compose {
+            return None;
+        }
+        let (name, store) = (label::PROJECT.get(&spec.labels)?, &self.leader.planned);
         let old = store.resource_named(RESOURCE_KIND, name);
         let record = old.map(|it| ProjectRecord::decode(&it.payload)).transpose().ok()?;
         let mut record = record.unwrap_or_default();

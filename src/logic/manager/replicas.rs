@@ -1,6 +1,6 @@
 //! Stops and starts single replicas of a service.
 
-use skep_model::container::{LEVEL, ReplicaCommand};
+use skep_model::container::ReplicaCommand;
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
@@ -14,7 +14,6 @@ impl Manager {
         request: Request,
         command: ReplicaCommand,
     ) -> CommandOutcome {
-        self.require_level(LEVEL)?;
         let (store, nodes) = (&self.leader.planned, &self.leader.nodes);
         let service = store.task(command.task).and_then(|it| store.service(it.service));
         let service = service

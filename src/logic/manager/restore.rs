@@ -9,7 +9,6 @@ use skep_model::cluster::Fence;
 use skep_model::entry::Change;
 use skep_model::node::{NodeDescription, NodeState};
 use skep_model::restore::RestoreRecord;
-use skep_model::volume_copy::LEVEL;
 
 use super::io::Input;
 use super::{Leadership, Manager};
@@ -63,8 +62,7 @@ impl Manager {
     /// this manager was left behind, and the node rejects it.
     fn is_ahead(&self, store: &Store, node: NodeId, fence: Fence) -> bool {
         let recorded = || FenceRecord::read(store).absent.get(&node).copied();
-        self.log_level() >= LEVEL
-            && !self.leader.joined.contains(&node)
+        !self.leader.joined.contains(&node)
             && LocalState::is_disclosed(fence, self.raft.epoch())
             && exceeds(fence, recorded().unwrap_or(self.leader.inherited_fence))
     }
@@ -109,13 +107,13 @@ impl Manager {
     pub(super) fn record_removal(&self, service: ServiceId) -> Option<Change> {
         let (planned, joined) = (&self.leader.planned, &self.leader.joined);
         planned.nodes().find(|node| !joined.contains(&node.id))?;
-        FenceRecord::with_removal(planned, service, self.log_level()).map(Change::Put)
+        FenceRecord::with_removal(planned, service).map(Change::Put)
     }
 
     /// Returns false if the record has to be written later.
     fn write_fence_record(&mut self, now: Now, record: &FenceRecord) -> bool {
         let planned = &self.leader.planned;
-        if self.log_level() < LEVEL || *record == FenceRecord::read(planned) {
+        if *record == FenceRecord::read(planned) {
             return true;
         }
         if self.leadership != Leadership::Active || (self.is_blocked(now) && !self.has_reserve()) {
@@ -182,7 +180,7 @@ impl Manager {
              holding the services that differ",
             node.id
         );
-        let away = planned.nodes().filter(|it| it.feature_level() >= LEVEL).map(|it| it.id);
+        let away = planned.nodes().map(|it| it.id);
         let others = away.filter(|id| !joined.contains(id) && *id != self.config.node);
         record.pending.extend(others.chain([node.id]));
         record.index = if record.settled { planned.index() + 1 } else { record.index };

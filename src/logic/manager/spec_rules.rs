@@ -33,12 +33,12 @@ pub fn preview(view: &View, spec: &ServiceSpec) -> Result<Vec<NodeId>, CommandEr
         &mut view.tasks.iter(),
     )
     .map_err(CommandError::Invalid)?;
-    let needed = schema::required_level(spec).max(spec.task.container.implicit_level());
-    if let Some(cluster) = view.cluster.as_ref().filter(|it| it.feature_level < needed) {
+    let needed = schema::required_level(spec);
+    if let Some(cluster) = view.cluster.as_ref().filter(|it| it.writable_level() < needed) {
         return Err(CommandError::Precondition(
             Problem::new(format!(
                 "the service needs feature level {needed}, but the swarm is at level {}",
-                cluster.feature_level
+                cluster.writable_level()
             ))
             .run("upgrade all managers, then run", "skep upgrade --finalize"),
         ));

@@ -3,10 +3,9 @@
 use skep_base::id::NodeId;
 use skep_base::time::{Now, Time};
 use skep_model::data_name::DataName;
-use skep_model::standby::{self, StandbyCommand};
+use skep_model::standby::StandbyCommand;
 use skep_model::volume::ClaimCommand;
-use skep_model::volume_copy;
-use skep_model::volume_move::{LEVEL, MoveCommand};
+use skep_model::volume_move::MoveCommand;
 
 use super::Manager;
 use super::command::{CommandOutcome, Request};
@@ -26,8 +25,6 @@ impl Manager {
     }
 
     pub(super) fn move_volume(&mut self, request: Request, command: MoveCommand) -> CommandOutcome {
-        // An older leader would ignore the record, and restart tasks during the final copy.
-        self.require_level(LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_move_command(&mut tx, command)?;
@@ -41,7 +38,6 @@ impl Manager {
         request: Request,
         command: StandbyCommand,
     ) -> CommandOutcome {
-        self.require_level(standby::LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now)
             .with_last_contact(&leader.last_contact);
@@ -62,7 +58,6 @@ impl Manager {
         request: Request,
         command: &ClaimCommand,
     ) -> CommandOutcome {
-        self.require_level(volume_copy::LEVEL)?;
         let leader = &self.leader;
         let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
         orchestrator::execute_claim_command(&mut tx, command, |node| leader.failover.is_down(node))

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::wire::CodecError;
 use skep_base::encoding::wire::parse_frame;
-use skep_base::encoding::wire::{Kind, WireError, check_level};
+use skep_base::encoding::wire::{Kind, WireError};
 use skep_base::id::{Id, RequestId};
 use skep_model::node::NodeDescription;
 use skep_raft::io::PROPOSAL_BYTES_MAX;
@@ -104,13 +104,6 @@ fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8], limit: usize) -> Result
 /// # Errors
 /// When it is longer than [`COMMAND_BYTES_MAX`].
 pub fn encode_command(forwarded: &ForwardedCommand, level: u32) -> Result<Vec<u8>, CodecError> {
-    // An older leader would accept references to secrets and configs, and never deliver them.
-    if let Command::CreateService { spec } | Command::UpdateService { spec: Some(spec), .. } =
-        &forwarded.command
-    {
-        check_level(spec.as_spec().task.container.implicit_level(), level)
-            .map_err(CodecError::Wire)?;
-    }
     encode(Kind::COMMAND, forwarded, level, COMMAND_BYTES_MAX)
 }
 
@@ -166,10 +159,6 @@ pub fn decode_assignments(bytes: &[u8]) -> Result<Assignments, CodecError> {
 /// # Errors
 /// When it is longer than [`ASSIGNMENTS_BYTES_MAX`].
 pub fn encode_mesh(update: &mesh::Update, level: u32) -> Result<Vec<u8>, CodecError> {
-    if level < skep_model::floating_ip::LEVEL {
-        let update = update.clone().without_floating_ip();
-        return encode(Kind::MESH, &update, level, ASSIGNMENTS_BYTES_MAX);
-    }
     encode(Kind::MESH, update, level, ASSIGNMENTS_BYTES_MAX)
 }
 

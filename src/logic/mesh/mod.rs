@@ -200,14 +200,6 @@ impl Update {
             && self.removed.is_empty()
             && self.put.is_empty()
     }
-
-    /// This update for a node whose release has no floating IP.
-    #[must_use]
-    pub(crate) fn without_floating_ip(mut self) -> Self {
-        self.removed.retain(|key| *key != RecordKey::FloatingIp(()));
-        self.put.retain(|record| record.key() != RecordKey::FloatingIp(()));
-        self
-    }
 }
 
 impl MeshRecords {

@@ -488,8 +488,8 @@ impl DnsNames {
             service.aliases.iter().filter(|alias| !alias.starts_with(NETWORK_NAME_PREFIX));
         for name in std::iter::once(&service.name).chain(aliases) {
             self.add(network, &format!("tasks.{name}"), &tasks);
-            // `stack deploy` also makes `hostname` an alias, for nodes below feature level 6. Such an
-            // alias means the task, unless it is the service's name with or without its stack.
+            // `stack deploy` also makes `hostname` an alias. Such an alias
+            // means the task, unless it is the service's name with or without its stack.
             let mut named = hostnames.get(network, name).to_vec();
             named.retain(|address| service.task_addresses.contains(address));
             let is_service_name =

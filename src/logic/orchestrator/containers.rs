@@ -5,7 +5,7 @@
 
 use skep_base::id::TaskId;
 use skep_base::time::Span;
-use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
+use skep_model::container::{ContainerStanding, ReplicaCommand};
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
 
@@ -18,14 +18,13 @@ const REMOVAL_DELAY: Span = Span::from_secs(3);
 /// The same without an exit status: after a power cut, or if the program could not start.
 const REMOVAL_DELAY_AFTER_ERROR: Span = Span::from_secs(15);
 
-fn has_level(tx: &Transaction<'_>) -> bool {
-    tx.store.cluster().is_some_and(|it| it.feature_level >= LEVEL)
-}
-
 /// The task whose container a successor on the same node would start again. The node deletes a
 /// container with its last task that ran, so the history keeps this one.
 pub(super) fn holder<'a>(tx: &'a Transaction<'_>, slot: &[TaskId]) -> Option<&'a Task> {
-    let service = Some(tx.service()).filter(|it| it.spec.keeps_containers() && has_level(tx))?;
+    let service = tx.service();
+    if !service.spec.keeps_containers() {
+        return None;
+    }
     let tasks = || slot.iter().filter_map(|id| tx.task(*id)).filter(|it| !is_superseded(it));
     let fits = |it: &&Task| !it.is_outdated(service) || it.has_container_of(service);
     let used = tasks().rfind(|it| it.has_used_container()).filter(fits);
@@ -36,8 +35,8 @@ pub(super) fn holder<'a>(tx: &'a Transaction<'_>, slot: &[TaskId]) -> Option<&'a
 
 /// The container of a task that has just got its node.
 pub(super) fn choose(tx: &Transaction<'_>, slot: &[TaskId], task: &Task) -> Option<TaskId> {
-    let (service, node) = (tx.service(), tx.store.node(task.node?)?);
-    if !(service.spec.keeps_containers() && has_level(tx) && node.feature_level() >= LEVEL) {
+    let service = tx.service();
+    if !service.spec.keeps_containers() || tx.store.node(task.node?).is_none() {
         return None;
     }
     let is_first_start = slot.len() == 1 && task.spec.force_update == 1;
@@ -58,8 +57,6 @@ pub(super) fn is_sole_replica(tx: &Transaction<'_>, task: &Task) -> bool {
         && !service.vips.is_empty()
         && task.spec.attached_networks().all(has_vip)
         && !super::update::starts_first(tx)
-        && has_level(tx)
-        && tx.store.nodes().all(|it| it.feature_level() >= LEVEL)
 }
 
 fn is_superseded(task: &Task) -> bool {
@@ -68,7 +65,7 @@ fn is_superseded(task: &Task) -> bool {
 
 /// Marks the containers that their slots no longer use. Their nodes cannot know that themselves.
 pub(super) fn mark_superseded(tx: &mut Transaction<'_>) {
-    if !(tx.service().spec.kind().is_compose() && has_level(tx)) {
+    if !tx.service().spec.kind().is_compose() {
         return;
     }
     for slot in tx.slots().occupied.values() {

@@ -23,18 +23,12 @@ use skep_model::task::{Task, TaskState};
 
 use super::transaction::Transaction;
 use super::{moves, restart, update, volumes};
-use crate::data::exclusive_volume;
 use crate::store::Store;
 
 /// Whether an update keeps this outdated task until its successor is prepared.
 pub(super) fn is_serving(tx: &Transaction<'_>, task: &Task) -> bool {
-    // A leader of the first release would start the successor beside it, on the same volume.
-    let unsafe_to_keep = tx.is_in_rollback_window()
-        && exclusive_volume(&task.spec, tx.service().spec.mode).is_some()
-        && tx.is_outdated(task);
     task.is_active()
         && task.status.state >= TaskState::Starting
-        && !unsafe_to_keep
         && (!tx.is_lost(task) || volumes::is_on_claimed_node(tx, task))
 }
 

@@ -56,9 +56,6 @@ pub(crate) const ORPHAN_AFTER: Span = Span::from_secs(24 * 3_600);
 /// How long a job's task may be on a silent node before the leader gives it up.
 pub(super) const JOB_RETURN_TIMEOUT: Span = Span::from_secs(60);
 
-/// The feature level of the first release whose nodes wait for a missing device.
-const DEVICE_WAIT_LEVEL: u32 = 13;
-
 /// Whether a task may stay on its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Eviction {
@@ -198,9 +195,8 @@ fn check_eviction(tx: &Transaction<'_>, task: &Task) -> Eviction {
 /// Whether the task's node lacks one of its devices, and starts the task when the device returns.
 pub(super) fn awaits_device(tx: &Transaction<'_>, task: &Task) -> bool {
     let node = task.node.filter(|_| task.is_active() && task.is_assigned());
-    node.and_then(|id| tx.store.node(id)).is_some_and(|node| {
-        node.feature_level() >= DEVICE_WAIT_LEVEL && !scheduler::has_devices(node, &task.spec)
-    })
+    node.and_then(|id| tx.store.node(id))
+        .is_some_and(|node| !scheduler::has_devices(node, &task.spec))
 }
 
 /// Whether a task of the service waits for a device, and so may move when another node changes.

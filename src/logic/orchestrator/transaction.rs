@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use skep_base::encoding::schema::BASE_LEVEL;
 use skep_base::encoding::wire::WireError;
 use skep_base::id::{NodeId, ResourceId, ServiceId, TaskId};
 use skep_base::rng::Rng;
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::entry::Change;
-use skep_model::lease::{RUN_LEVEL, RUN_STOP_AFTER};
+use skep_model::lease::RUN_STOP_AFTER;
 use skep_model::node::{NodeDescription, NodeState};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::resource::Resource;
@@ -116,11 +115,6 @@ impl<'a> Transaction<'a> {
     ) -> Self {
         self.data.deferred = Some(deferred);
         self
-    }
-
-    /// Whether managers of the first release may still lead the cluster.
-    pub(super) fn is_in_rollback_window(&self) -> bool {
-        self.store.cluster().is_some_and(|cluster| cluster.feature_level <= BASE_LEVEL)
     }
 
     pub(super) fn last_contact(&self, node: NodeId) -> Option<Time> {
@@ -294,11 +288,7 @@ impl<'a> Transaction<'a> {
 
     /// Builds a task without inserting it.
     pub(super) fn new_task(&mut self, key: SlotKey, desired: TaskState, delay: Span) -> Task {
-        let level = self.store.cluster().map_or(BASE_LEVEL, |cluster| cluster.feature_level);
-        let id = match self.rng.next_u128() {
-            bits if level >= TaskId::HEXADECIMAL_LEVEL => TaskId::hexadecimal(bits),
-            bits => TaskId::new(bits),
-        };
+        let id = TaskId::hexadecimal(self.rng.next_u128());
         let (wall, service) = (self.now.wall, self.service());
         let (slot, node) = match key {
             SlotKey::Slot(slot) => (slot, None),
@@ -315,7 +305,7 @@ impl<'a> Transaction<'a> {
             ..image_volumes::next_task(&self.data, service, slot)
         };
         let is_run = service.spec.schedule.is_some() && task.stops_on_disconnect();
-        task.run_stop_after = (is_run && level >= RUN_LEVEL).then_some(RUN_STOP_AFTER);
+        task.run_stop_after = is_run.then_some(RUN_STOP_AFTER);
         super::standby::prepare_task(self, &mut task);
         task
     }

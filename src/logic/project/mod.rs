@@ -26,6 +26,7 @@ use skep_model::revision::Revisions;
 use skep_model::service::Service;
 use skep_model::volume::Claim;
 
+use super::data::local_data;
 use super::data::locate::followed_claim;
 use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
 use crate::scheduler::constraint::satisfies_constraints;
@@ -96,7 +97,7 @@ impl<'a> Project<'a> {
         let catalog = self.catalog;
         for slot in all_slots(catalog, service) {
             let task = image_volumes::next_task(catalog, service, slot);
-            for data in catalog.data_of(&service.spec, &task) {
+            for data in local_data(&service.spec, &task) {
                 let claimed = followed_claim(catalog, &data.name, &task).map(|it| it.node);
                 match (claimed, &catalog.copies(&data.name)[..]) {
                     (Some(node), _) | (None, &[node]) => self.add(&data.name, node),

@@ -32,9 +32,6 @@ const RECORD_BYTES_MAX: usize = 512 << 10;
 
 const VERSION: u16 = 1;
 
-/// The feature level from which the record lists removed services.
-const REMOVALS_LEVEL: u32 = 11;
-
 /// How many removed services the record lists. Each removal writes the whole record.
 const REMOVALS_MAX: usize = 100;
 
@@ -52,15 +49,15 @@ pub(crate) struct FenceRecord {
 }
 
 impl FenceRecord {
-    /// The stored record with one more removed service, if a log at `level` can hold it.
+    /// The stored record with one more removed service.
     #[must_use]
-    pub(crate) fn with_removal(store: &Store, service: ServiceId, level: u32) -> Option<Object> {
+    pub(crate) fn with_removal(store: &Store, service: ServiceId) -> Option<Object> {
         let mut record = Self::read(store);
         if record.removed_services.len() >= REMOVALS_MAX {
             record.removed_services.remove(0);
         }
         record.removed_services.push(service);
-        record.to_object(store, ResourceId(service.0)).filter(|_| level >= REMOVALS_LEVEL)
+        record.to_object(store, ResourceId(service.0))
     }
 
     #[must_use]
@@ -116,11 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn the_record_keeps_the_latest_removals_from_level_11() {
+    fn the_record_keeps_the_latest_removals() {
         let mut store = Store::default();
-        assert_eq!(FenceRecord::with_removal(&store, ServiceId::new(1), 10), None);
         for id in 1..=101 {
-            let object = FenceRecord::with_removal(&store, ServiceId::new(id), 11).unwrap();
+            let object = FenceRecord::with_removal(&store, ServiceId::new(id)).unwrap();
             crate::restore::apply(&mut store, vec![object], <_>::default());
         }
         let latest: Vec<_> = (2..=101).map(ServiceId::new).collect();

@@ -107,7 +107,7 @@ pub struct ReturningNode {
     pub description: NodeDescription,
     /// `None` if its release cannot report it. The node then gets the tasks in the backup.
     pub state: Option<LocalState>,
-    /// The highest fence that it has accepted. An older release reports none.
+    /// The highest fence that it has accepted.
     pub fence: Fence,
 }
 

@@ -47,7 +47,7 @@ pub enum Presence {
 /// Why the backup cannot be used.
 pub fn restore_on(store: &mut Store, survivor: &ReturningNode, now: Wall) -> Result<(), Problem> {
     let (id, cluster) = (survivor.id, store.cluster().ok_or("it holds no cluster")?);
-    let level = cluster.feature_level;
+    let level = cluster.writable_level();
     if level > FEATURE_LEVEL {
         return Err("a newer release of skep wrote it; upgrade skep on this host".into());
     }

@@ -282,7 +282,7 @@ mod tests {
                 report_batch: Span::ZERO,
                 snapshot_after_bytes: 1 << 20,
                 advertise: String::new(),
-                feature_level: 1,
+                feature_level: skep_base::encoding::OLDEST_LEVEL,
                 timing: Timing::default(),
             };
             let manager = Manager::new(config, Recovered::default(), at(0)).unwrap();

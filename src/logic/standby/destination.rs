@@ -4,10 +4,9 @@
 //! The node checks the destinations after each round. A copy becomes current only once it has
 //! passed that check, and is behind while the check fails.
 
-use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
 use skep_model::problem::Problem;
-use skep_model::standby::{DESTINATION_LEVEL, Freshness};
+use skep_model::standby::Freshness;
 
 use super::Context;
 
@@ -24,11 +23,6 @@ pub(super) struct Destination {
     /// Why the last check has failed.
     problem: Option<Problem>,
     checked_at: Time,
-}
-
-/// Whether the node's release has the check.
-pub(super) fn is_supported(node: NodeId, cx: &Context<'_>) -> bool {
-    cx.leader.store().node(node).is_some_and(|it| it.feature_level() >= DESTINATION_LEVEL)
 }
 
 impl Destination {

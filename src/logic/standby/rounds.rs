@@ -10,7 +10,7 @@ use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::service::Labels;
 use skep_model::standby::{
-    Copied, FailureKind, Freshness, NodeAction, Phase, Round, SLICE_LEVEL, Standby, Summary,
+    Copied, FailureKind, Freshness, NodeAction, Phase, Round, Standby, Summary,
 };
 use skep_model::update_labels::PLAIN_ROUND_SUFFIX;
 
@@ -110,14 +110,6 @@ impl Rounds {
             record.settings.max_pause
         };
         self.slices = Slices::default();
-        let store = cx.leader.store();
-        let has_level = |level| {
-            let node_has_level =
-                |id| store.node(id).is_some_and(|node| node.feature_level() >= level);
-            store.cluster().is_some_and(|cluster| cluster.feature_level >= level)
-                && node_has_level(wanted.holder)
-                && node_has_level(record.node)
-        };
         Action::Round(Round {
             holder: wanted.holder,
             started: cx.now.wall,
@@ -125,7 +117,7 @@ impl Rounds {
             max_pause,
             history_bytes: record.settings.history_bytes,
             // A switchover relies on one round that compares all files.
-            has_slices: has_level(SLICE_LEVEL) && record.phase != Phase::Verifying,
+            has_slices: record.phase != Phase::Verifying,
         })
     }
 

@@ -14,6 +14,6 @@ impl Store {
 
     /// The ping interval of `node`, if it is a metered worker.
     pub(crate) fn metered_ping_interval(&self, node: &Node) -> Option<Span> {
-        self.dispatcher().ping_interval_of(node, self.cluster()?.feature_level)
+        self.dispatcher().ping_interval_of(node)
     }
 }

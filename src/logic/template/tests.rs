@@ -33,11 +33,9 @@ fn expanded(text: &str, task: &Task) -> Result<String, TemplateError> {
 }
 
 #[test]
-fn a_quoted_delimiter_is_text_and_needs_level_3() {
+fn a_quoted_delimiter_is_text() {
     let entry = r#"A={{"{{"}}.Name}}"#;
     assert_eq!(expand(entry, None).as_deref(), Ok("A={{.Name}}"));
-    let container = ContainerSpec { env: vec![entry.to_owned()], ..ContainerSpec::default() };
-    assert_eq!(container.implicit_level(), 3);
 }
 
 #[test]

@@ -65,10 +65,11 @@ pub fn image_path(view: &View, name: &DataName) -> String {
     let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
     let recorded = record.map(|record| &record.image_path);
     let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
-    // Below feature level 7 the store lacks the path, so derive it from the claimed volume's name.
+    // A claim from below feature level 7 lacks the path until its node reports a copy, so derive the
+    // path from the claimed volume's name.
     let derived = || {
-        view.cluster.as_ref().filter(|it| it.feature_level < skep_model::volume_copy::LEVEL)?;
-        let claims = &record?.claims;
+        let record = record.filter(|record| record.generation == 0)?;
+        let claims = &record.claims;
         let (path, _) =
             claims.iter().find_map(|it| parse_volume_name(name.as_str(), &it.service))?;
         let mut mounts = view.services.iter().flat_map(|it| named_mounts(&it.spec.task));

@@ -7,9 +7,7 @@
 //! **Invariant:** a task is never prepared without all of its files.
 //!
 //! `Output::Seal` mirrors these items to encrypted files, which are synced before the task starts.
-//! With autolock nothing is persisted, so after a reboot the task waits for a session. Releases
-//! below feature level 3 ignore references to files, so `Task::required_level` keeps such tasks off
-//! them.
+//! With autolock nothing is persisted, so after a reboot the task waits for a session.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -90,7 +90,7 @@ extended! {
             cpu_shares: i64,
             /// A failing health check does not end the task.
             keep_unhealthy: bool,
-            /// The program starts only once the `compose run` of a released CLI has attached to it.
+            /// Marks a job that the `compose run` of 0.7.0 or 0.8.0 has left behind. It cannot start.
             await_attach: bool,
             /// `shareable`, or `service:NAME` to join such a network. `PidMode` and `IpcMode` also
             /// take these values.

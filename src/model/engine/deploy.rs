@@ -65,7 +65,7 @@ engine! {
             pin: String,
             /// The IDs of the nodes that its data and the constraints of its group allow.
             allowed_nodes: Vec<String>,
-            /// The volumes and host paths in which it can change data. Absent up to release 0.8.0.
+            /// The volumes and host paths in which it can change data.
             written_data: Option<Vec<DataName>>,
             /// Says where it runs.
             note: Problem,

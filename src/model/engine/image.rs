@@ -149,7 +149,6 @@ engine! {
         always {
             /// The repositories whose credentials were stored or removed.
             repositories: Vec<String>,
-            warnings: Vec<String>,
         }
     }
 

@@ -48,8 +48,8 @@ engine! {
             /// Why the requested automatic failover cannot work on this cluster's nodes.
             failover_obstacle: Problem,
             /// What keeps the copy from being current or usable.
-            problem: Problem,
-            /// An older leader sends neither kind, so use the methods of the same names.
+problem: Problem,
+/// A stored error may have no kind, so use the methods of the same names.
             problem_kind: Option<FailureKind>,
             /// Why the standby's node could not put the copy in its place. It is part of the problem.
             destination_problem: Problem,
@@ -93,7 +93,7 @@ engine! {
             max_age: Option<u64>,
             max_pause: Option<u64>,
             history_bytes: Option<u64>,
-            /// If absent, an existing standby keeps its value, because older clients drop it. 0 is never.
+            /// If absent, an existing standby keeps its value. 0 is never.
             start_alone_after: Option<u64>,
         }
     }
@@ -107,7 +107,7 @@ engine! {
             /// The group's volumes and bind sources to leave out, and those to copy in any case.
             exclude: Vec<DataName>,
             include: Vec<DataName>,
-            /// Data on the same node whose groups the standby copies too. Needs feature level 12.
+            /// Data on the same node whose groups the standby copies too.
             with: Vec<DataName>,
         }
     }

@@ -14,9 +14,6 @@ use super::engine;
 
 pub const PATH: &str = "/skep/upgrade";
 
-/// The feature level of the first release that has the route.
-pub const LEVEL: u32 = 11;
-
 /// A larger release file is refused. A debug build fits.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
 

@@ -15,7 +15,7 @@ use crate::volume_move::Phase;
 /// The response header with the estimated size of a volume's archive.
 pub const EXPORT_SIZE_HEADER: &str = "X-Skep-Archive-Size";
 
-/// The same for each archive of the response, separated by commas. Releases up to 0.8.0 lack it.
+/// The same for each archive of the response, separated by commas.
 pub const EXPORT_SIZES_HEADER: &str = "X-Skep-Archive-Sizes";
 
 /// Maximum payload of a frame in an export, a multiple of tar's block size. The CLI refuses more.
@@ -119,10 +119,9 @@ engine! {
             /// A host path without its symbolic links, if it has any.
             real_path: String,
             /// The stamp that the node stores for a host path, even if the path no longer exists.
-            /// Absent up to release 0.9.0.
             stamp: Option<DataStamp>,
             /// The edits that the node set aside when a move or a promotion brought this copy.
-            /// Absent up to release 0.9.0, and after a restart of the daemon.
+            /// Absent after a restart of the daemon.
             replaced_edits: Vec<ReplacedEdit>,
         }
     }
@@ -152,9 +151,7 @@ engine! {
             changed: u64,
         }
         omit {
-            /// The regular files of a directory, by relative path. Only older managers read it.
-            files: BTreeMap<String, DataVersion>,
-            /// As [`Fingerprint::entries`]. Absent up to release 0.9.0.
+            /// As [`Fingerprint::entries`].
             entries: BTreeMap<String, String>,
         }
     }
@@ -281,13 +278,7 @@ impl DataStatus {
     }
 }
 
-impl Fingerprint {
-    /// False for the content that an older node reports.
-    #[must_use]
-    pub fn has_entries(&self) -> bool {
-        !self.entries.is_empty()
-    }
-}
+impl Fingerprint {}
 
 impl DataVersion {
     #[must_use]

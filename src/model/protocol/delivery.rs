@@ -11,9 +11,6 @@ use skep_base::id::{ConfigId, SecretId};
 use crate::payload::{FileRef, PayloadKind};
 use crate::service::ContainerSpec;
 
-/// The feature level at which nodes receive secrets, configs and registry credentials.
-pub const LEVEL: u32 = 3;
-
 /// The total size of one task's secrets and configs, which its node keeps in memory.
 pub const TASK_FILES_BYTES_MAX: usize = 128 << 20;
 
@@ -107,18 +104,6 @@ impl ContainerSpec {
         let secrets = secrets.map(|it| FileUse::new(Key::Secret(it.id), PayloadKind::Secret, it));
         let configs = self.configs.iter();
         secrets.chain(configs.map(|it| FileUse::new(Key::Config(it.id), PayloadKind::Config, it)))
-    }
-
-    /// The feature level that the container needs although its encoding does not show it. Older
-    /// releases would start it without its secrets and configs, and reject a quoted `{{`.
-    #[must_use]
-    pub fn implicit_level(&self) -> u32 {
-        let has_literal = self.env.iter().any(|entry| entry.contains(r#""{{""#));
-        if has_literal || self.files().next().is_some() {
-            LEVEL
-        } else {
-            skep_base::encoding::schema::BASE_LEVEL
-        }
     }
 }
 

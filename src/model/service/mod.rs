@@ -26,7 +26,7 @@ mod schedule;
 pub mod sharing;
 mod update;
 
-pub use self::options::{CONSOLE_SIZE_LEVEL, Confinement, ContainerOptions, LocalNetwork};
+pub use self::options::{Confinement, ContainerOptions, LocalNetwork};
 pub use self::options::{DEFAULT_APPARMOR_PROFILE, check_apparmor_profile};
 pub use self::options::{DeviceRule, RESTRICT_EGRESS_LEVEL, check_tmpfs_option};
 pub use self::port::{Port, Protocol, PublishMode};

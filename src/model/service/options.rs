@@ -12,9 +12,6 @@ use crate::kind::ServiceKind;
 /// The name of the AppArmor profile that skep loads.
 pub const DEFAULT_APPARMOR_PROFILE: &str = "skep-default";
 
-/// The feature level of [`ContainerOptions::console_size`].
-pub const CONSOLE_SIZE_LEVEL: u32 = 12;
-
 /// The feature level of [`ContainerOptions::restrict_egress`].
 pub const RESTRICT_EGRESS_LEVEL: u32 = 14;
 
@@ -49,7 +46,7 @@ pub struct ContainerOptions {
     /// A failing health check does not end the task.
     #[serde(with = "Since::<8>")]
     pub keep_unhealthy: bool,
-    /// The program starts only once a client has attached to it. Only released CLIs set this.
+    /// Marks a job that the `compose run` of 0.7.0 or 0.8.0 has left behind. Nodes reject its tasks.
     #[serde(with = "Since::<8>")]
     pub await_attach: bool,
     #[serde(with = "Since::<10>")]

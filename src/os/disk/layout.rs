@@ -12,6 +12,7 @@
 //!           images/    image records, blobs, unpacked layers
 //!           volumes/   named volumes, and the staging copies of volume moves
 //!           upgrade/   a release that `upgrade --cluster` has staged
+//!           allow-direct-upgrade   created by the user, and removed by the upgraded daemon
 //! EXEC_ROOT/           sockets, network namespaces, mounts, runc's state, the shims' lease
 //! ```
 
@@ -51,10 +52,16 @@ pub enum LayoutError {
 }
 
 impl DataRoot {
+    /// Names the directories without creating or checking them.
+    #[must_use]
+    pub fn at(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
     /// Creates missing directories. Rejects an unsuitable location.
     pub fn prepare(path: &Path) -> Result<Self, LayoutError> {
         prepare("data", path)?;
-        let root = Self(path.to_owned());
+        let root = Self::at(path);
         for dir in [root.node(), root.raft(), root.tasks(), root.images(), root.volumes()] {
             create_private_dir(&dir)?;
         }

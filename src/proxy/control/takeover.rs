@@ -150,14 +150,9 @@ impl Control {
             connection.channel.send_with_fds(message, descriptors, deadline)
         };
         let mut delta = cx.routes.table().delta_from(&RouteTable::new());
-        // An older release cannot decode this route. The daemon resends it after the takeover.
+        // This proxy holds the floating IP until the takeover is confirmed. The daemon then sends the
+        // route to the new one.
         delta.overlay_set.retain(|route| !matches!(route, OverlayRoute::FloatingIp(_)));
-        for route in &mut delta.overlay_set {
-            if let OverlayRoute::Relay(relay) = route {
-                // An older release cannot decode this field either.
-                relay.metered = Default::default();
-            }
-        }
         for change in changes(true, 0, cx.routes.version(), delta) {
             send(&Message::Change(change), &[])?;
         }

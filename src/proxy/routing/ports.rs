@@ -291,7 +291,7 @@ impl Ports {
         }
     }
 
-    /// Makes all TCP ports listen, which the proxy of an older release expects of inherited sockets.
+    /// Makes all TCP ports listen, which the next proxy expects of the sockets that it inherits.
     pub(crate) fn listen_on_all(&mut self, poller: &Poller, interest: EpollFlags) {
         for key in self.by_address.values() {
             let Some(port) = self.ports.get_mut(*key) else { continue };

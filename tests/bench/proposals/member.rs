@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{ClusterId, NodeId, RequestId};
 use skep_base::rng::Rng;
 use skep_base::time::Span;
@@ -105,7 +106,7 @@ pub(crate) fn run(options: &Options) -> ! {
         report_batch: Span::from_millis(100),
         snapshot_after_bytes: SNAPSHOT_AFTER_BYTES,
         advertise: "127.0.0.1".to_owned(),
-        feature_level: 1,
+        feature_level: OLDEST_LEVEL,
         timing: Timing::default(),
     };
     let manager = Manager::new(config, Recovered::default(), clock.now()).unwrap();

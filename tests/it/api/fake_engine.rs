@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_daemon::engine::Engine;
@@ -224,7 +225,7 @@ impl Membership for FakeEngine {
             report_batch: Span::ZERO,
             snapshot_after_bytes: u64::MAX,
             advertise: "10.77.0.1:2377".to_owned(),
-            feature_level: 1,
+            feature_level: OLDEST_LEVEL,
             timing: Timing::default(),
         };
         let now = state.now();
@@ -234,7 +235,10 @@ impl Membership for FakeEngine {
         state.manager = Some(manager);
         state.apply_outputs(out, None);
         let description = self.host_info.description.clone();
-        state.run(Input::WorkerJoined { node: NODE, description, feature_level: 1 }, None);
+        state.run(
+            Input::WorkerJoined { node: NODE, description, feature_level: OLDEST_LEVEL },
+            None,
+        );
         Ok(NODE)
     }
 

@@ -1,10 +1,10 @@
-//! `X-Registry-Auth` in a cluster at feature level 1.
+//! `X-Registry-Auth`.
 
 use super::Server;
 use super::http_server::status;
 
 #[test]
-fn credentials_are_not_stored_below_feature_level_3() {
+fn credentials_are_stored_and_removed_by_registry() {
     let server = Server::new();
     let send = |request: &str, auth: &str| {
         let headers = format!("Connection: close\r\nContent-Length: 0\r\nX-Registry-Auth: {auth}");
@@ -16,7 +16,7 @@ fn credentials_are_not_stored_below_feature_level_3() {
         (store, "!", "400", "invalid X-Registry-Auth header"),
         (store, "e30=", "200", r#""Repositories":[]"#),
         (store, &login, "200", r#""Repositories":["r.lan/app"]"#),
-        ("DELETE /skep/registry-auth?registry=r.lan", "", "200", r#""Repositories":[]"#),
+        ("DELETE /skep/registry-auth?registry=r.lan", "", "200", r#""Repositories":["r.lan/app"]"#),
         ("DELETE /skep/registry-auth", "", "400", "'registry' is missing"),
     ] {
         let response = send(request, auth);

@@ -151,7 +151,10 @@ fn respond(
     let found = routes.iter().find(|(text, _)| request.line.contains(text));
     let not_found = Response::Json(404, r#"{"message":"page not found"}"#.to_owned());
     let response = found.map_or(not_found, |(_, response)| response.clone());
-    log.lock().unwrap().push(request);
+    // The CLI checks the daemon's release before its first write. Most tests ignore that.
+    if found.is_some() || request.line != "GET /_ping" {
+        log.lock().unwrap().push(request);
+    }
     // Write errors only mean that the client disconnected.
     drop(write_response(&mut out, &response));
 }

@@ -135,6 +135,20 @@ fn missing_daemon_error_has_a_hint() {
 }
 
 #[test]
+fn a_daemon_before_0_10_gets_no_write_but_its_shutdown() {
+    let head = "HTTP/1.1 200 OK\r\nServer: Docker/0.9.0 (linux)\r\nContent-Length: 2\r\n\r\n";
+    let mock = Mock::start(vec![("/", Response::Raw(format!("{head}[]").into_bytes()))]);
+    for command in [["service", "ls"], ["leave", "--force"]] {
+        let text = mock.run(&command);
+        assert!(text.contains("runs skep 0.9.0, but this command needs 0.10.0"), "{text}");
+        assert!(text.ends_with("[rc=1]\n"), "{text}");
+    }
+    let requests = mock.requests();
+    assert!(requests.iter().all(|request| request.line.starts_with("GET ")), "{requests:?}");
+    assert!(mock.run(&["system", "shutdown"]).ends_with("[rc=0]\n"));
+}
+
+#[test]
 fn malformed_responses_are_errors() {
     for (bytes, expected) in [
         (&b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n[]"[..], "unexpected end of file"),

@@ -122,7 +122,7 @@ fn wait_for_name(cluster: &Cluster, when: &str) {
 
 #[test]
 fn node_with_many_tasks_keeps_its_name() {
-    let mut cluster = Cluster::new(2);
+    let cluster = Cluster::new(2);
     let shell = |node: &Node, text: &str| run_checked(node.command("sh").args(["-ec", text]));
     let (node, tasks, memberships) = (&cluster.nodes[0], rounds(3, 50), rounds(2, 20));
     shell(node, &format!("echo {memberships} >/proc/sys/net/ipv4/igmp_max_memberships"));
@@ -136,17 +136,8 @@ fn node_with_many_tasks_keeps_its_name() {
     wait_for_name(&cluster, "when eth0 gets its address after the tasks");
 
     drop(avahi);
-    let avahi = Avahi::start(node, "pi1", "");
-    wait_for_name(&cluster, "after a restart of Avahi");
-
-    // Release 0.7.0 leaves the links of its tasks in this state.
-    drop(avahi);
-    let node = &mut cluster.nodes[0];
-    node.stop_daemon();
-    shell(node, "ip -br link | grep -o '^sk[^@]*' | xargs -n 1 ip link set multicast on dev");
-    node.start_daemon();
     let _avahi = Avahi::start(node, "pi1", "");
-    wait_for_name(&cluster, "after an upgrade");
+    wait_for_name(&cluster, "after a restart of Avahi");
 }
 
 #[test]

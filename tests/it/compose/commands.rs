@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use super::projects::Project;
 use crate::node::{CommandOutput, Node, SKEP, run_checked};
+use crate::services::readback::update;
 use crate::terminal::Terminal;
 
 #[test]
@@ -384,4 +385,14 @@ fn start_refuses_a_run_that_release_0_8_has_emptied() {
     curl.args(["-sSf", "-H", "Content-Type: application/json", "--unix-socket"]).arg(node.socket());
     run_checked(curl.args(["-d", &service["Spec"].to_string(), &url]));
     assert!(node.fails(&["start", "-a", "x"]).err.contains("x cannot start as it is"));
+
+    // A client that does not know the setting gets a rejected task.
+    update(&node, "/services/app_web-run-1", |spec| {
+        spec["Stopped"] = false.into();
+        spec["TaskTemplate"]["ForceUpdate"] = 9.into();
+    });
+    node.wait("the rejection", || {
+        let tasks = node.ok(&["service", "ps", "--no-trunc", "app_web-run-1"]);
+        tasks.contains("cannot start again").then_some(())
+    });
 }

@@ -70,6 +70,7 @@ const TABLE: &[Row] = &[
     ("node/vault", &[SoleManager], [Rebuilt; 3]),
     ("node/vault", &[LockedManager], [Stops("node/vault"); 3]),
     ("node/managers", &[Worker, OneOfThreeManagers], [Rebuilt; 3]),
+    ("node/daemon-level", BOTH, [Rebuilt; 3]),
     ("node/gossip", BOTH, [Rebuilt; 3]),
     ("node/generation", BOTH, [Rebuilt; 3]),
     ("node/join", &[Worker], [Ignored; 3]),

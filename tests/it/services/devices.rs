@@ -116,14 +116,6 @@ fn a_task_restarts_when_its_path_names_another_device() {
     node.start_daemon();
     devices.assert_starts(&node, "meter", &["3", "5", "5", "7"]);
 
-    // An older release has recorded no devices for the containers that it has started.
-    node.stop_daemon();
-    for directory in fs::read_dir(node.exec_root().join("tasks")).unwrap() {
-        fs::remove_file(directory.unwrap().path().join("device-sources")).unwrap();
-    }
-    node.start_daemon();
-    devices.replace("ttyUSB1", 8);
-    devices.assert_starts(&node, "meter", &["3", "5", "5", "7", "8"]);
     assert_eq!(task_ids(&node, "meter"), task);
 }
 

@@ -11,15 +11,15 @@ use std::sync::Once;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
-use skep_base::encoding::FEATURE_LEVEL;
-use skep_host::install::stored_level;
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL};
+use skep_host::install::{DIRECT_UPGRADE_FILE, stored_level};
 
 use crate::backups::cluster_file::with_passphrase;
 use crate::cluster::Cluster;
 use crate::node::{Node, SKEP, run_checked};
 use crate::services::readback::{assert_contains, update};
 
-const DATA_ROOT_0_1: &str = "tests/data/released/data-root-0.1.0.tar.gz";
+pub(super) const DATA_ROOT_0_1: &str = "tests/data/released/data-root-0.1.0.tar.gz";
 
 /// Has the service `web` with the claimed volume `pages`, and the stack `app`. Its service `bind`
 /// is pinned to the node for a relative bind, and the image of `store` declares a `VOLUME`.
@@ -46,11 +46,11 @@ const BACKUP_0_8: &str = "tests/data/released/backup-0.8.0.skep";
 
 /// Has the same, and the records of two more projects. `blog` is down, and the tag of its image has
 /// moved since. `wiki` has a project standby.
-const DATA_ROOT_0_9: &str = "tests/data/released/data-root-0.9.0.tar.gz";
+pub(super) const DATA_ROOT_0_9: &str = "tests/data/released/data-root-0.9.0.tar.gz";
 
-const STANDBY_ROOT_0_9: &str = "tests/data/released/standby-root-0.9.0.tar.gz";
+pub(super) const STANDBY_ROOT_0_9: &str = "tests/data/released/standby-root-0.9.0.tar.gz";
 
-const BACKUP_0_9: &str = "tests/data/released/backup-0.9.0.skep";
+pub(super) const BACKUP_0_9: &str = "tests/data/released/backup-0.9.0.skep";
 
 /// The folder that `compose backup` wrote for `wiki`. The project has a volume, a bind, an env file
 /// outside its folder and a local image.
@@ -58,7 +58,7 @@ const PROJECT_BACKUP_0_9: &str = "tests/data/released/project-backup-0.9.0.tar.g
 
 /// Has the same, and two projects with revisions. `kiosk` runs its second one, and the second one of
 /// `till` is unfinished.
-const DATA_ROOT_0_10: &str = "tests/data/released/data-root-0.10.0.tar.gz";
+pub(super) const DATA_ROOT_0_10: &str = "tests/data/released/data-root-0.10.0.tar.gz";
 
 const STANDBY_ROOT_0_10: &str = "tests/data/released/standby-root-0.10.0.tar.gz";
 
@@ -66,9 +66,17 @@ const BACKUP_0_10: &str = "tests/data/released/backup-0.10.0.skep";
 
 const PROJECT_BACKUP_0_10: &str = "tests/data/released/project-backup-0.10.0.tar.gz";
 
-fn extract(archive: &str, dir: &Path) {
+pub(super) fn unpack(archive: &str, dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
     run_checked(Command::new("tar").arg("-xzpf").arg(archive).arg("-C").arg(dir));
+}
+
+/// Unpacks a recording, and allows the direct upgrade of a data root from before 0.10.0.
+fn extract(archive: &str, dir: &Path) {
+    unpack(archive, dir);
+    if !archive.contains("0.10.0") && dir.join("data").exists() {
+        fs::write(dir.join("data").join(DIRECT_UPGRADE_FILE), "").unwrap();
+    }
 }
 
 /// The API's responses at the time of the recording, by path.
@@ -76,6 +84,12 @@ fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
     let mut recorded: Value =
         serde_json::from_slice(&fs::read(node.dir.join("responses.json")).unwrap()).unwrap();
     recorded.as_object_mut().unwrap().values_mut().for_each(apply_source_default);
+    // The raise of an older store's feature level is an update of the cluster object.
+    if let Some(swarm) = recorded["/swarm"].as_object_mut()
+        && swarm.get("FeatureLevel").and_then(Value::as_u64) < Some(OLDEST_LEVEL.into())
+    {
+        swarm.retain(|key, _| !["FeatureLevel", "UpdatedAt", "Version"].contains(&key.as_str()));
+    }
     serde_json::from_value(recorded).unwrap()
 }
 
@@ -129,20 +143,16 @@ fn assert_write_back_replaces_no_task(node: &Node) {
 fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let mut node = Node::start_prepared(&[], |dir| extract(DATA_ROOT_0_1, dir));
     assert_intact(&node);
-    assert_eq!(node.api("/swarm")["FeatureLevel"], 1);
-    assert_eq!(stored_level::required(&node.data_root()), 1, "a rollback is still possible");
+    assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
 
     let source = node.dir.join("created/on/demand");
     let mount = format!("type=bind,src={},dst=/data,bind-create-src", source.display());
     node.load_busybox("busybox:latest");
     let create = ["service", "create", "-d", "--no-resolve-image", "--name", "new", "--init"];
-    let create = [&create[..], &["--mount", &mount, "busybox", "sleep", "1000"]].concat();
+    let newer = ["--allow-link-local=false", "--mount", &mount];
+    let create = [&create[..], &newer, &["busybox", "sleep", "1000"]].concat();
     let error = node.fails(&create).err;
     assert!(error.contains("Run:\n  skep upgrade --finalize"), "{error}");
-    let plain = "service create -d --name plain --replicas 0 --log-driver journald skep/hello";
-    let output = node.skep(&plain.split(' ').collect::<Vec<_>>());
-    assert!(output.code == 0 && output.err.contains("below feature level 4"), "{output:?}");
-    assert_eq!(node.api("/services/plain")["Spec"]["TaskTemplate"]["LogDriver"], Value::Null);
     node.ok(&["upgrade", "--finalize"]);
     node.wait("the recorded level", || {
         (stored_level::required(&node.data_root()) == FEATURE_LEVEL).then_some(())
@@ -201,7 +211,6 @@ fn assert_stack_is_intact(node: &Node, version: &str, responses: usize) {
 fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
     with_data_root(DATA_ROOT_0_6, |mut node| {
         assert_stack_is_intact(&node, "0.6.0", 9);
-        assert_eq!(stored_level::required(&node.data_root()), 6, "a rollback is still possible");
         node.ok(&["upgrade", "--finalize"]);
         node.stop_daemon();
         node.start_daemon();
@@ -235,7 +244,6 @@ fn wait_for_day(node: &Node, day: usize) {
 fn a_cluster_of_0_7_keeps_its_standby_and_its_history() {
     assert_standby_is_intact(DATA_ROOT_0_7, STANDBY_ROOT_0_7, |manager| {
         assert_stack_is_intact(manager, "0.7.0", 12);
-        assert_eq!(stored_level::required(&manager.data_root()), 10, "a rollback is possible");
     });
 }
 
@@ -243,7 +251,6 @@ fn a_cluster_of_0_7_keeps_its_standby_and_its_history() {
 fn a_cluster_of_0_8_keeps_its_standby_and_its_history() {
     assert_standby_is_intact(DATA_ROOT_0_8, STANDBY_ROOT_0_8, |manager| {
         assert_stack_is_intact(manager, "0.8.0", 15);
-        assert_eq!(stored_level::required(&manager.data_root()), 11, "a rollback is possible");
     });
 }
 
@@ -251,7 +258,6 @@ fn a_cluster_of_0_8_keeps_its_standby_and_its_history() {
 fn a_cluster_of_0_9_keeps_its_standby_and_its_history() {
     assert_standby_is_intact(DATA_ROOT_0_9, STANDBY_ROOT_0_9, |manager| {
         assert_stack_is_intact(manager, "0.9.0", 17);
-        assert_eq!(stored_level::required(&manager.data_root()), 12, "a rollback is possible");
     });
 }
 
@@ -602,6 +608,7 @@ fn assert_backup_restores(backup: &str, data_root: &str) {
         assert_contains(&node.api(path)["Spec"], &recorded[path]["Spec"], path);
     }
     assert_eq!(node.api("/swarm")["JoinTokens"], recorded["/swarm"]["JoinTokens"]);
+    assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
 }
 
 #[test]

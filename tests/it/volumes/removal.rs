@@ -42,11 +42,9 @@ fn a_manager_finds_and_removes_a_workers_volume() {
     site.fails("volume rm --node self app_data");
     site.fails("volume rm --node pi1 app_data");
     let own = format!("/skep/nodes/{}", site.cluster.id(PI1));
-    for (agent, prefix) in [("skep/0.7.0 level/10", ""), ("Docker-Client/28", &own)] {
-        let response = remove_as(&site, agent, prefix);
-        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
-        assert!(response.contains("X-Skep-Error-Code: other"), "{response}");
-    }
+    let response = remove_as(&site, "Docker-Client/28", &own);
+    assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+    assert!(response.contains("X-Skep-Error-Code: other"), "{response}");
     assert!(path.exists());
     assert!(remove_as(&site, "Docker-Client/28", "").starts_with("HTTP/1.1 204"));
 

@@ -2,8 +2,8 @@
 # Follows two-machines.md on two booted machines, with the packaged release and the data on USB disks.
 #   usage: sudo tests/long/booted/run.sh          VERBOSE=1 prints the output of the guides' commands.
 #
-# The machines start on release 0.8.0, and scenario.sh has the steps. RELEASE and PREVIOUS name folders
-# from cross/build.sh, of this tree and of 0.8.0; the stage builds those that are not named. The
+# The machines start on release 0.10.0, and scenario.sh has the steps. RELEASE and PREVIOUS name folders
+# from cross/build.sh, of this tree and of 0.10.0; the stage builds those that are not named. The
 # processors are emulated, so the checks count writes and never compare times.
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
@@ -16,7 +16,7 @@ set -euo pipefail
 . tests/long/booted/machines.sh
 . tests/long/booted/scenario.sh
 
-previous_commit=b6769bc4
+previous_commit=8d3888f2
 cache=$top/target/vm/booted-$(cksum <tests/long/booted/system.sh | cut -d' ' -f1)
 
 [ "$(uname -m)" = x86_64 ] || not_run "the images hold this machine's programs, and the emulated machines are x86_64"
@@ -25,10 +25,11 @@ need_packages qemu-system-x86_64:qemu-system-x86 dnsmasq:dnsmasq-base ssh:openss
 need_registry
 need_system
 if [ -z "${PREVIOUS:-}" ]; then
-  mkdir -p target/released/packaged
-  git archive "$previous_commit" | tar -x -C target/released/packaged
-  target/released/packaged/cross/build.sh x86_64
-  export PREVIOUS=$top/target/released/packaged/dist
+  packaged=target/released/packaged-$previous_commit
+  mkdir -p "$packaged"
+  git archive "$previous_commit" | tar -x -C "$packaged"
+  "$packaged/cross/build.sh" x86_64
+  export PREVIOUS=$top/$packaged/dist
 fi
 if [ -z "${RELEASE:-}" ]; then
   cross/build.sh x86_64

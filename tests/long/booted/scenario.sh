@@ -102,7 +102,7 @@ upgrade_cluster() {
   tar -C "$RELEASE" -c . | as pi@pi1 'mkdir release && tar -xmC release'
   upgrade_and_hang_up release 2
   as pi@pi1 'sudo skep upgrade --cluster release' </dev/null
-  expect "a second run completes what the command of 0.8.0 has begun" 2 count_running "$RELEASE"
+  expect "a second run completes what the command of 0.10.0 has begun" 2 count_running "$RELEASE"
 
   upgrade_and_hang_up previous 1
   in_time "this release's command rolls both nodes back without its terminal" 2 count_running "$PREVIOUS"

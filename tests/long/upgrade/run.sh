@@ -1,16 +1,15 @@
 #!/usr/bin/env bash
-# Upgrades a cluster from a released commit to this tree and rolls it back, node by node and under
+# Upgrades a cluster from the previous release to this tree and rolls it back, node by node and under
 # load, with `skep upgrade`. No container may restart, no request may fail, no object may change.
-# `switch_node` has one exception for releases up to 0.6.0.
+# With an older release, that upgrade must be refused as harmlessly, and the direct upgrade must work.
 #   usage: sudo tests/long/upgrade/run.sh [COMMIT[=BINARY]]…
-# The default is every released commit. BINARY replaces a debug build of its commit, and the
-# variable SKEP replaces one of this tree.
+# BINARY replaces a debug build of its commit, and the variable SKEP replaces one of this tree.
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
 . "$(dirname "$0")/../../lib/nodes.sh"
 
-# Releases 0.1.0, 0.6.0, 0.7.0, 0.8.0, 0.9.0 and 0.10.0.
-[ $# -gt 0 ] || set -- f7b53ac c287b62e fbc95afa b6769bc4 cd6e2b3c 8d3888f2
+# Releases 0.10.0 and 0.9.0.
+[ $# -gt 0 ] || set -- 8d3888f2 cd6e2b3c
 
 need_packages git:git strip:binutils nginx:nginx-light
 need_skep debug
@@ -38,6 +37,7 @@ isolate "${releases[@]}"
 
 NEW=$SKEP
 new_level=$("$NEW" --feature-level)
+oldest_level=$(grep -oP 'const OLDEST_LEVEL: u32 = \K[0-9]+' src/base/encoding/mod.rs)
 
 # Each node has its own installed binary. `skep upgrade` restarts a daemon that logs to its exec
 # root, as one started by `skep init` does.
@@ -126,14 +126,11 @@ with_former_defaults() {
 state() {
   local n pid
   for n in "${managers[@]}"; do
-    # Release 0.1.0 reports a default heartbeat period that it does not use. It omits empty
-    # sections of the swarm's spec, and a service's address on the ingress network.
-    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo} | del(.Spec.Dispatcher.HeartbeatPeriod) |
-      .Spec.TaskDefaults //= {} | .Spec.EncryptionConfig //= {AutoLockManagers: false}'
+    api_of "$n" /swarm | jq -S '{ID, Spec, JoinTokens, TLSInfo}'
     api_of "$n" /nodes | jq -S 'map({ID, Spec})'
     api_of "$n" /networks/back | jq -S 'del(.Containers)'
     api_of "$n" /services/web | with_former_defaults "$n" | jq -S .
-    api_of "$n" /services/front | with_former_defaults "$n" | jq -S '.Endpoint.VirtualIPs |= .[-1:]'
+    api_of "$n" /services/front | with_former_defaults "$n" | jq -S .
     api_of "$n" /services/db | with_former_defaults "$n" | jq -S .
     application_tasks "$n" | with_former_defaults "$n" |
       jq -S '{ID, Spec, NodeID, DesiredState, NetworksAttachments, State: .Status.State}'
@@ -148,23 +145,16 @@ state() {
 
 application_tasks() { api_of "$1" /tasks | jq '.[] | select(.Spec.Networks)'; }
 
-# Counts the requests for which `front` could not reach `web`.
-count_bad_gateways() { cat "$swarm_dir"/responses.* 2>/dev/null | grep -c 'error: 502$' || :; }
-
-# How many of those `switch_node` has accepted.
-accepted=0
-
 assert_undisturbed() {
   local failures
   state >"$swarm_dir/state.now"
   diff -u "$swarm_dir/state" "$swarm_dir/state.now" || die "objects or containers changed"
   failures=$(grep -vx intact "$swarm_dir"/responses.*) || return 0
-  [ "$(wc -l <<<"$failures")" = "$accepted" ] || die "requests failed: $failures"
+  die "requests failed: $failures"
 }
 
 prints() { [[ $("${@:2}" 2>&1) == *"$1"* ]]; }
 
-# Release 0.1.0 records no claims, so the new leader must derive this one from the task.
 assert_volume_claimed() {
   local node
   node=$(on 1 service ps db -f desired-state=running --format '{{.Node}}')
@@ -196,24 +186,11 @@ with_open_connection() {
   wait "$!" || :
 }
 
-# Releases up to 0.6.0 recreate the nft table when they start, and so does an upgrade from 0.1.0. The
-# kernel refuses a connection between tasks during that transaction, which takes milliseconds.
-switch_node() {
-  local before refused
-  before=$(count_bad_gateways)
-  say "pi$1: $(replace_binary "$1" "$2")"
-  if [[ $old_level = 1 || ($old_level -le 6 && $2 = "$OLD") ]]; then
-    refused=$(($(count_bad_gateways) - before))
-    [ $refused -le ${#nodes[@]} ] || die "$refused requests failed while pi$1 recreated its nft table"
-    accepted=$((accepted + refused))
-  fi
-}
-
 # Installs a binary on nodes, one at a time, and uses the mixed cluster after each.
 switch_to() {
   local binary=$1 n manager
   for n in "${@:2}"; do
-    with_open_connection "$n" switch_node "$n" "$binary"
+    with_open_connection "$n" replace_binary "$n" "$binary"
     cmp "$binary" "/proc/$(daemon_pid "$n")/exe" || die "pi$n runs another binary"
     [ -z "$unlock_key" ] || [ "$n" = "$worker" ] || on "$n" unlock <<<"$unlock_key" >/dev/null
     swarm_ready ${#nodes[@]}
@@ -243,10 +220,6 @@ force_snapshot() {
   die "no snapshot after $round large services"
 }
 
-has_floating_ip_holder() {
-  api_of 1 '/info?floatingIpHolder=1' | jq -e '.Swarm.FloatingIPHolder | length > 0' >/dev/null
-}
-
 # Starts with all nodes at the released commit and ends with all upgraded and finalized.
 finalize_upgrade() {
   local last=${managers[-1]}
@@ -257,13 +230,9 @@ finalize_upgrade() {
   fi
   switch_to "$NEW" "${managers[@]:0:${#managers[@]}-1}"
   assert_refused "skep on manager pi$last" on 1 upgrade --finalize
-  if [ "$old_level" = 1 ]; then
-    enable_features_after_level_1
-  else
-    switch_to "$NEW" "$last"
-    has_level "$old_level" || die "the feature level rose before the upgrade was finalized"
-    on "$last" upgrade --finalize
-  fi
+  switch_to "$NEW" "$last"
+  has_level "$old_level" || die "the feature level rose before the upgrade was finalized"
+  on "$last" upgrade --finalize
   wait_for "feature level $new_level" has_level "$new_level"
   assert_refused "upgrade skep on it" on 1 node promote "pi$worker"
   # The old worker still reconnects and runs other tasks.
@@ -271,43 +240,10 @@ finalize_upgrade() {
   switch_to "$NEW" "$worker"
   # A rollback after the window is refused, and the node keeps running the new release.
   assert_refused "rollback window has ended" replace_binary 1 "$OLD"
-  if [ "$old_level" = 1 ]; then
-    wait_for "the new setting on all nodes" is_running new ${#nodes[@]}
-    assert_refused "rollback window has ended" replace_binary "$worker" "$OLD"
-  fi
   assert_undisturbed
 }
 
 has_level() { [ "$(api_of 1 /swarm | jq .FeatureLevel)" = "$1" ]; }
-
-# Upgrades the last manager and finalizes. Settings that release 0.1.0 lacks work only afterwards.
-enable_features_after_level_1() {
-  local last=${managers[-1]}
-  local service=(--name new --mode global --mount "type=bind,src=$swarm_dir/created,dst=/new,bind-create-src" nginx:local)
-  assert_refused "skep on manager pi$last" create 1 "${service[@]}"
-  switch_to "$NEW" "$last"
-  assert_refused "skep upgrade --finalize" create "$last" "${service[@]}"
-  prints "not stored below feature level" create "$last" --name early --replicas 0 --log-driver journald nginx:local ||
-    die "no warning about a setting that is not stored"
-  on 1 volume create movable >/dev/null
-  assert_refused "skep upgrade --finalize" on 1 volume move movable "pi$last"
-  assert_refused "skep upgrade --finalize" on 1 update --floating-ip 10.9.1.200
-  on "$last" upgrade --finalize
-  on 1 update --floating-ip 10.9.1.200 >/dev/null
-  wait_for "a manager to hold the floating IP" has_floating_ip_holder
-  on 1 update --floating-ip none >/dev/null
-  assert_refused "pi$worker runs an older release" on 1 volume move movable "pi$worker"
-  on 1 volume move movable "pi$last" >/dev/null
-  prints movable on "$last" volume ls || die "the volume did not move"
-  on "$last" volume rm movable >/dev/null
-  # A setting without effect does not keep tasks away from the old worker.
-  create "$last" --name journal --mode global --log-driver journald nginx:local >/dev/null
-  wait_for "a stored log driver on all nodes" is_running journal ${#nodes[@]}
-  prints journald on 1 service inspect journal || die "the log driver was not stored"
-  create "$last" "${service[@]}" >/dev/null
-  wait_for "the new setting on the managers" is_running new ${#managers[@]}
-  wait_for "the old worker to be named" prints "upgrade skep on pi$worker" on 1 service ps --no-trunc new
-}
 
 start_load() {
   local n
@@ -327,7 +263,7 @@ stop_load() {
   for n in "${nodes[@]}"; do
     [ "$(wc -l <"$swarm_dir/responses.$n")" -ge 100 ] || die "pi$n received almost no load"
   done
-  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, $accepted failed"
+  say "$(cat "$swarm_dir"/responses.* | wc -l) requests, and none has failed"
 }
 
 # usage: rolling_upgrade AUTOLOCK ROLE…     Node 1 is a manager, and the last node the only worker.
@@ -369,33 +305,9 @@ assert_all_run() {
   for n in "${nodes[@]}"; do cmp "$swarm_dir/$1"/skep-*-"$(uname -m)" "/proc/$(daemon_pid "$n")/exe"; done
 }
 
-# Upgrades each node by itself. Until then, `upgrade --cluster` names the nodes that are too old for it.
-upgrade_nodes_without_cluster_upgrade() {
-  local n folder=$swarm_dir/9.0.0
-  SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock assert_refused "too old for --cluster" "$NEW" upgrade --cluster "$folder"
-  for n in "${managers[@]}"; do
-    switch_node "$n" "$NEW"
-    swarm_ready 4
-  done
-  assert_refused "run its install.sh on each node" on 1 upgrade --cluster "$swarm_dir/0.0.1"
-  assert_refused "pi4: skipped, because its release is too old" on 1 upgrade --cluster "$folder"
-  switch_node 4 "$NEW"
-  swarm_ready 4
-}
-
-# The released CLI upgrades all nodes, and the new CLI rolls them back.
-upgrade_cluster_and_roll_back() {
-  local version
-  for version in 9.0.0 0.0.1; do
-    with_open_connection 4 on 1 upgrade --cluster "$swarm_dir/$version"
-    assert_all_run "$version"
-    swarm_ready 4
-    assert_undisturbed
-  done
-}
-
-# `upgrade --cluster` installs this tree on all nodes. Release 0.8.0, at level 11, introduced it.
+# The released CLI upgrades all nodes, the new CLI rolls them back, and the released one repeats that.
 cluster_upgrade() {
+  local version
   say "== upgrade --cluster"
   start_nodes 4 "$OLD"
   managers=(1 2 3)
@@ -404,29 +316,15 @@ cluster_upgrade() {
   swarm_init manager manager worker
   deploy >/dev/null
   start_load
-  if [ "$old_level" -ge 11 ]; then upgrade_cluster_and_roll_back; else upgrade_nodes_without_cluster_upgrade; fi
+  for version in 9.0.0 0.0.1; do
+    with_open_connection 4 on 1 upgrade --cluster "$swarm_dir/$version"
+    assert_all_run "$version"
+    swarm_ready 4
+    assert_undisturbed
+  done
   with_open_connection 4 on 2 upgrade --cluster "$swarm_dir/9.0.0"
   assert_all_run 9.0.0
   stop_load
-}
-
-# An older leader does not know of image volumes, and starts the new task before it stops the old.
-assert_one_writer() {
-  local root=$swarm_dir/store
-  install -D /bin/busybox "$root/busybox"
-  pack_image "$root" store:1 \
-    '{"Cmd": ["/busybox", "sleep", "1000"], "StopSignal": "SIGKILL", "Volumes": {"/store": {}}}' \
-    "$(api_of 1 /version | jq -r .Arch)"
-  on "$worker" image load -i "$root.tar" >/dev/null
-  create 1 --name app_store --label com.docker.stack.namespace=app --update-order start-first \
-    --constraint "node.hostname==pi$worker" store:1 >/dev/null
-  wait_for app_store is_running app_store 1
-  on 1 service update -d --force app_store >/dev/null
-  wait_for "the second writer's refusal" prints "still writes to /store" on 1 service ps --no-trunc app_store
-  is_running app_store 1 || die "the first writer has stopped"
-  on 1 service update -d --force --update-order stop-first app_store >/dev/null
-  wait_for "a stop-first update" prints '"completed"' api_of 1 /services/app_store
-  on 1 service rm app_store >/dev/null
 }
 
 # Moves a volume that is being written to each node in turn.   usage: assert_volume_moves MANAGER NODE…
@@ -478,17 +376,9 @@ mixed_joins() {
   # An upgraded manager could answer the worker's query in place of the leader.
   on 1 node demote pi2 >/dev/null
   on 3 volume create spare >/dev/null
-  if [ "$old_level" = 1 ]; then
-    wait_for "pi3 to ask the old manager" prints "runs an older release" on 3 volume ls -f dangling=true
-    assert_refused "runs an older release" on 3 volume prune --all --force
-  else
-    wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
-  fi
-  [ "$old_level" -ge 7 ] || worker=3 assert_one_writer
-  [ "$old_level" -lt 5 ] || assert_volume_moves 1 1 2 3 1
-  [ "$old_level" -lt 9 ] || assert_standby_works
-  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock \
-    assert_refused "feature level 10" "$NEW" service create -d --schedule @daily skep/hello
+  wait_for "pi3 to prune its unused volume" prints spare on 3 volume prune --all --force
+  assert_volume_moves 1 1 2 3 1
+  assert_standby_works
   swarm_reset
 
   on 2 init --advertise-addr 10.9.1.2 >/dev/null
@@ -497,10 +387,7 @@ mixed_joins() {
   fi
   on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
   swarm_ready 2 2
-  create 2 --name nightly --schedule @yearly skep/hello >/dev/null
-  [ "$old_level" -ge 10 ] || SKEP_HOST=unix://$swarm_dir/2/exec/skep.sock \
-    assert_refused "older skep" "$OLD" service update -d --env-add A=1 nightly
-  [ "$old_level" -lt 5 ] || assert_volume_moves 2 1 2 1
+  assert_volume_moves 2 1 2 1
 }
 
 # Deploys the stack with a CLI.   usage: deploy_stack BINARY MANAGER
@@ -629,16 +516,102 @@ mixed_interfaces() {
   wait_for "the port of the new task" request 10.9.1.2:8080/passwd
 }
 
+unlock_if_manager() { [ "$1" = "$worker" ] || on "$1" unlock <<<"$unlock_key" >/dev/null; }
+
+assert_runs_old_release() { cmp "$OLD" "/proc/$(daemon_pid "$1")/exe" || die "pi$1 runs another binary"; }
+
+# Each new daemon refuses to start, and the old `skep upgrade` restores its own binary.
+assert_rolling_upgrade_is_refused() {
+  local n
+  start_load
+  for n in "${nodes[@]}"; do
+    with_open_connection "$n" assert_refused "install skep 0.10.0 on all nodes" replace_binary "$n" "$NEW"
+    assert_runs_old_release "$n"
+    unlock_if_manager "$n"
+    swarm_ready ${#nodes[@]}
+    assert_undisturbed
+  done
+  make_release "$NEW" 9.0.0
+  assert_refused "rolled back" on 1 upgrade --cluster "$swarm_dir/9.0.0"
+  for n in "${nodes[@]}"; do assert_runs_old_release "$n"; done
+  swarm_ready ${#nodes[@]}
+  SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock assert_refused "needs 0.10.0 or later" "$NEW" service rm db
+  has_level "$old_level" || die "a refused upgrade has changed the feature level"
+  stop_load
+}
+
+# Follows the steps in the manual. `power_on` installs the new binary.
+upgrade_directly() {
+  local n
+  for n in "${nodes[@]}"; do
+    on "$n" system shutdown
+    touch "$swarm_dir/$n/data/allow-direct-upgrade"
+  done
+  for n in "${nodes[@]}"; do power_off "$n"; done
+  swarm_binary=$NEW
+  for n in "${nodes[@]}"; do power_on "$n"; done
+  for n in "${nodes[@]}"; do unlock_if_manager "$n"; done
+  swarm_ready ${#nodes[@]}
+}
+
+list_objects() {
+  api_of 1 /services | jq -S 'map({ID, Name: .Spec.Name, Image: .Spec.TaskTemplate.ContainerSpec.Image}) | sort_by(.ID)'
+  api_of 1 /nodes | jq -S 'map({ID, Spec}) | sort_by(.ID)'
+}
+
+# Three managers with autolock and a worker skip a release.
+skip_release() {
+  local n objects
+  say "== a refused rolling upgrade, and the direct upgrade"
+  start_nodes 4 "$OLD"
+  worker=4 managers=(1 2 3)
+  swarm_init manager manager worker
+  on 1 update --autolock=true >/dev/null
+  unlock_key=$(on 1 unlock-key -q)
+  deploy >/dev/null
+  on 1 exec db.1 /bin/busybox sh -c 'echo kept >/data/row'
+  assert_rolling_upgrade_is_refused
+
+  objects=$(list_objects)
+  upgrade_directly
+  has_level "$oldest_level" || die "the direct upgrade has not raised the feature level"
+  [ "$(list_objects)" = "$objects" ] || die "the direct upgrade has changed services or nodes"
+  for n in "${nodes[@]}"; do
+    wait_for "port 8080 of pi$n" prints intact request "10.9.1.$n:8080"
+    [ ! -e "$swarm_dir/$n/data/allow-direct-upgrade" ] || die "pi$n has kept the permission"
+  done
+  wait_for "the row of db" prints kept on 1 exec db.1 /bin/busybox cat /data/row
+  assert_volume_claimed
+  SKEP_HOST=unix://$swarm_dir/1/exec/skep.sock assert_refused "needs 0.10.0 or later" "$OLD" service ls
+  assert_refused "too old to replace this release" replace_binary "$worker" "$OLD"
+  on 1 upgrade --finalize
+  has_level "$new_level" || die "the upgrade was not finalized"
+}
+
+# The handshake names the release that the older node needs, whichever node calls.
+refused_joins() {
+  say "== refused joins between releases"
+  start_nodes 2 "$OLD"
+  replace_binary 2 "$NEW"
+  on 1 init --advertise-addr 10.9.1.1 >/dev/null
+  assert_refused "upgrade the other node to 0.10.0" on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
+  on 1 leave --force >/dev/null
+  on 2 init --advertise-addr 10.9.1.2 >/dev/null
+  assert_refused "upgrade this node to 0.10.0" on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
+}
+
 for release in "$@"; do
   OLD=$(realpath -e "${release#*=}")
-  # Release 0.1.0 lacks this option.
-  old_level=$("$OLD" --feature-level 2>/dev/null) || old_level=1
+  old_level=$("$OLD" --feature-level)
   say "== from ${release%%=*} at feature level $old_level to level $new_level"
+  if [ "$old_level" -lt "$oldest_level" ]; then
+    (skip_release)
+    (refused_joins)
+    continue
+  fi
   (cluster_upgrade)
-  # Release 0.1.0 has no stacks.
-  if [ "$old_level" -ge 6 ]; then (mixed_deploys); fi
-  # Containers keep their IDs from level 11.
-  if [ "$old_level" -ge 11 ]; then (mixed_compose); fi
+  (mixed_deploys)
+  (mixed_compose)
   (mixed_interfaces)
   (mixed_joins)
   (rolling_upgrade false manager worker)

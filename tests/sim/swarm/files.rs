@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL};
 use skep_base::id::NodeId;
 use skep_logic::command::Command;
 use skep_logic::command::Payload;
@@ -40,13 +40,13 @@ fn reference<Id>(id: Id, name: &str) -> FileRef<Id> {
 }
 
 impl World {
-    /// Half of the seeds run at the first level, unless their scenario needs a later one.
+    /// Half of the seeds run at the previous release's level, unless their scenario needs a later one.
     pub(super) const fn feature_level(&self) -> u32 {
         let Scenario { files, moves, cloud, metered, race, .. } = self.scenario;
         if files || moves || cloud || metered || race || self.options.seed.is_multiple_of(2) {
             FEATURE_LEVEL
         } else {
-            1
+            OLDEST_LEVEL
         }
     }
 

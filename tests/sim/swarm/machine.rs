@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::rng::Rng;
 use skep_base::time::{Span, Time};
@@ -20,7 +21,6 @@ use skep_model::network::Subnet;
 use skep_model::node::NodeDescription;
 use skep_model::protocol::peer::ManagerAddress;
 use skep_model::protocol::route::RouteTable;
-use skep_model::volume_copy;
 use skep_raft::io::{Entry, Timing, Write};
 
 use super::certificates::{Credentials, digests};
@@ -127,27 +127,24 @@ impl Machine {
             synced_since: None,
             last_not_ready: None,
             replacement_count: 0,
-            feature_level: 1,
+            feature_level: OLDEST_LEVEL,
         }
     }
 
     pub(crate) fn description(&self) -> NodeDescription {
-        let report =
-            (self.feature_level >= volume_copy::LEVEL).then(|| self.runtime.volumes.report());
-        let (copies, removed_copies) = report.unzip();
-        let (binds, volumes) =
-            copies.map(|all| all.into_iter().partition(|it| it.name.is_bind())).unzip();
+        let (copies, removed_copies) = self.runtime.volumes.report();
+        let (binds, volumes) = copies.into_iter().partition(|it| it.name.is_bind());
         NodeDescription {
-            volumes,
-            binds: binds.unwrap_or_default(),
-            removed_copies: removed_copies.unwrap_or_default(),
+            volumes: Some(volumes),
+            binds,
+            removed_copies,
             hostname: format!("pi-{:?}", self.id.0.0),
             platform: self.hardware.platform(),
             devices: self.hardware.devices(),
             engine_version: "sim".to_owned(),
             nano_cpus: 4_000_000_000,
             memory_bytes: 4 << 30,
-            feature_level: Some(self.feature_level).filter(|level| *level > 1),
+            feature_level: Some(self.feature_level),
             outbound_only: self.is_outbound_only.then(private_address),
             ..NodeDescription::default()
         }

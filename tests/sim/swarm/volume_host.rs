@@ -4,7 +4,7 @@ use skep_base::id::TaskId;
 use skep_logic::node::io::Input;
 use skep_logic::worker::io::Outcome;
 use skep_model::data_name::DataName;
-use skep_model::volume_copy::{self, Claims};
+use skep_model::volume_copy::Claims;
 
 use super::volume_disk::{DataWrite, Transfer};
 use super::volumes::{definition_of, image_owner, volumes_of};
@@ -89,12 +89,10 @@ impl World {
     /// Sends a new description soon. The daemon learns of a change from another thread, so the
     /// description may arrive before or after the status of the task that caused it.
     pub(super) fn on_volumes_changed(&mut self, machine: usize) {
-        if self.machines[machine].feature_level >= volume_copy::LEVEL {
-            let delay = skep_base::time::Span(
-                [0, 50, 20_000][self.random.index(Stream::VolumeReports(machine), 3)],
-            );
-            self.schedule_on(machine, delay, MachineEvent::Describe);
-        }
+        let delay = skep_base::time::Span(
+            [0, 50, 20_000][self.random.index(Stream::VolumeReports(machine), 3)],
+        );
+        self.schedule_on(machine, delay, MachineEvent::Describe);
     }
 
     /// Sends the node's description to its leader, if it has changed.

@@ -81,10 +81,7 @@ pub(in crate::handlers) fn stop(
     let would_restart = task.kind().is_compose()
         && task.desired == TaskState::Running
         && task.spec.restart.restarts_interrupted();
-    // Below the feature level, `compose stop -t` ends each of several replicas like this.
-    let is_upgrading =
-        || matches!(api.engine.view_if_quorum(), Ok(Some(view)) if !managed::has_level(&view));
-    if would_restart && !request.is_forwarded() && !is_upgrading() {
+    if would_restart && !request.is_forwarded() {
         let text = "the container would restart at once: stop it on a manager that has a quorum, or \
                     use `skep pause` here";
         return Err(ApiError::new(409, text));

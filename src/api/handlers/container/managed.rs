@@ -10,7 +10,7 @@ use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_logic::command::Command;
 use skep_logic::view::View;
-use skep_model::container::{LEVEL, ReplicaCommand};
+use skep_model::container::ReplicaCommand;
 use skep_model::error_code::ErrorCode;
 use skep_model::name::Name;
 use skep_model::node::NodeState;
@@ -37,16 +37,11 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The attempts at an update, whose version another write can outdate. Then the request fails.
 const UPDATE_ATTEMPTS_MAX: u32 = 5;
 
-pub(super) fn has_level(view: &View) -> bool {
-    view.cluster.as_ref().is_some_and(|it| it.feature_level >= LEVEL)
-}
-
 /// The task's service, if a manager performs `action` instead of the task's node.
 pub(super) fn service_for<'a>(view: &'a View, task: &Task, action: &str) -> Option<&'a Service> {
     let service = view.services.iter().find(|it| it.id == task.service)?;
     let spec = &service.spec;
-    let is_lasting = spec.keeps_containers()
-        && (spec.has_one_slot() || (has_level(view) && !spec.mode.is_job()));
+    let is_lasting = spec.keeps_containers() && (spec.has_one_slot() || !spec.mode.is_job());
     let is_single = spec.mode == Mode::Replicated { replicas: 1 };
     // An update would confirm the stored definition of a held service.
     let is_held = service.hold().is_some();
@@ -116,7 +111,7 @@ pub(super) fn run(
 
 /// The service of `task`, if it is stopped and its next start would create a new container.
 pub(super) fn awaits_creation<'a>(view: &'a View, task: &Task) -> Option<&'a Service> {
-    let service = service_for(view, task, "start").filter(|_| has_level(view))?;
+    let service = service_for(view, task, "start")?;
     let is_new =
         (task.container.is_some() && task.node.is_none()) || !task.has_container_of(service);
     let spec = &service.spec;

@@ -174,9 +174,6 @@ fn availability(findings: &mut Findings, cluster: &Membership, nodes: &[CheckedN
             ),
             _ => {}
         }
-        if node.report.as_ref().is_err_and(|why| *why == Unchecked::OlderRelease) {
-            add(NotChecked, "an older release cannot run the checks", upgrade());
-        }
     }
     findings.pass("nodes", &format!("{} checked", count_nodes(nodes.len())));
     for node in nodes.iter().filter(|node| node.member.is_outbound_only) {

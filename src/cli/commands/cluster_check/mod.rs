@@ -15,7 +15,6 @@ use std::time::Instant;
 
 use skep_model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
 use skep_model::engine::usage::{NodeUsage, Usage};
-use skep_model::error_code::ErrorCode;
 use skep_model::problem::Problem;
 
 use self::findings::Verdict;
@@ -52,7 +51,6 @@ struct CheckedNode {
 /// Why a node has no results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Unchecked {
-    OlderRelease,
     Unreachable(String),
 }
 
@@ -85,15 +83,9 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
         Some("json") => true,
         Some(other) => return Err(plain(format!("invalid --format {other:?}: use table or json"))),
     };
-    let mut cluster: Membership = match ctx.client.get_within("/skep/check", PROBE_TIMEOUT_SECS) {
-        Err(error) if error.is_not_found() => {
-            return Err(plain(
-                Problem::new("this node's daemon is an older release")
-                    .mention("run", "skep upgrade FILE"),
-            ));
-        }
-        response => response.map_err(|error| node_warnings::explain_site(error, &ctx.client))?,
-    };
+    let response = ctx.client.get_within("/skep/check", PROBE_TIMEOUT_SECS);
+    let mut cluster: Membership =
+        response.map_err(|error| node_warnings::explain_site(error, &ctx.client))?;
     for project in cluster.projects.iter_mut().filter(|it| is_held_by_backup(&it.name)) {
         project.stopped_by_backup = Problem::default();
     }
@@ -185,7 +177,6 @@ impl Unchecked {
     /// Removes the node's ID and address from the reason, so that equal reasons can be grouped.
     fn new(error: CliError, member: &Member) -> Self {
         let reason = match error {
-            error if error.code() == ErrorCode::UnknownRoute => return Self::OlderRelease,
             CliError::Daemon { problem, .. } => problem
                 .to_string()
                 .replace(&format!("node {} is not available: ", member.id), "")

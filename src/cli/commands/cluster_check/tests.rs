@@ -251,11 +251,10 @@ fn nodes_without_results_and_versions() {
         (
             3,
             |it| {
-                it.nodes[1].report = Err(Unchecked::OlderRelease);
                 it.nodes[1].member.version = "0.9.0".to_owned();
                 (it.cluster.feature_level, it.nodes[1].member.feature_level) = (5, 5);
             },
-            &["nodes not checked n1: an older release", "versions FAILED n1: version 0.9.0,"],
+            &["versions FAILED n1: version 0.9.0,"],
         ),
         (
             3,
@@ -351,14 +350,11 @@ fn warnings_and_name_servers() {
 fn reasons_of_different_nodes_are_equal() {
     let member = Member { id: "a".to_owned(), addr: "10.0.0.2".to_owned(), ..Member::default() };
     let unchecked = |status, message: &str| {
-        let code = ErrorCode::decode("", message);
+        let code = ErrorCode::Other;
         Unchecked::new(CliError::Daemon { status, code, problem: message.into() }, &member)
     };
     assert_eq!(
         unchecked(503, "node a is not available: 10.0.0.2:2377 does not respond"),
         Unchecked::Unreachable("port 2377 does not respond".to_owned())
     );
-    assert_eq!(unchecked(404, "page not found"), Unchecked::OlderRelease);
-    let old = "node a is not available: it runs an older release; upgrade it";
-    assert_eq!(unchecked(503, old), Unchecked::OlderRelease);
 }

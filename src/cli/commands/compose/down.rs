@@ -20,7 +20,7 @@ use crate::deploy::removal::{Removal, list_removals};
 use crate::deploy::revision;
 use crate::deploy::spec::{image_of, key_of, stack_of};
 use crate::deploy::wait::wait_until_stopped;
-use crate::error::{CliError, ignore_not_found, plain};
+use crate::error::{CliError, plain};
 use crate::images;
 use crate::json_progress::{Action, Resource};
 use crate::poll::Poller;
@@ -87,7 +87,7 @@ fn remove(
         // The volumes of a service that an earlier command has removed may remain.
         let recorded = cluster::removed_services(&ctx.client, &project.name)?;
         if recorded.iter().all(|it| project.selects(key_of(it))) {
-            ignore_not_found(ctx.client.delete(&cluster::record_path(&project.name)))?;
+            ctx.client.delete(&cluster::record_path(&project.name))?;
         }
     }
     Ok(())

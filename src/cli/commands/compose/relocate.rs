@@ -48,7 +48,7 @@ struct Target {
 
 pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
     use_service_keys(project);
-    let client = project.client(&ctx.client).supported()?;
+    let client = project.client(&ctx.client);
     let node = resolve_node(&ctx.client, args.node.as_deref().unwrap_or("self"))?;
     let Node { id, description, .. } = ctx.client.get(&format!("/nodes/{}", encode(&node)))?;
     let to = &Target { client: ctx.client.on_node(&id), id, name: description.hostname };

@@ -2,13 +2,11 @@
 //!
 //! The job gets new anonymous volumes.
 
-use skep_model::engine::node::Node;
-use skep_model::engine::service::{Service, ServiceSpec};
+use skep_model::engine::service::Service;
 use skep_model::name::NAME_BYTES_MAX;
 
 use super::{build, job};
 use crate::args::compose::Run;
-use crate::client::Client;
 use crate::client::project::ProjectClient;
 use crate::context::{Context, Destination};
 use crate::deploy::apply::failed_deploy;
@@ -86,8 +84,7 @@ fn create(args: &Run, files: LoadOptions, ctx: &mut Context) -> Result<Service, 
         let mut extended = stack.clone();
         job::add_mounts(&mut job, &args.volume, (&project, &mut extended), &ctx.client)?;
         if !args.detach {
-            avoid_old_nodes(&ctx.client, &mut job.spec)?;
-            await_client(&ctx.client, &mut job.spec)?;
+            await_client(&mut job.spec);
         }
         extended.services[index].is_skipped = true;
         extended.services.push(job);
@@ -115,29 +112,4 @@ fn free_name(service: &str, taken: &[&String]) -> String {
         )
     };
     (1..=taken.len() + 1).map(name).find(|it| !taken.contains(&it)).unwrap_or_default()
-}
-
-/// A node of release 0.7.0 or earlier would run the program without its input and output.
-fn avoid_old_nodes(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
-    let is_old = |node: &Node| lacks_attach(&node.description.engine.engine_version);
-    let old = client.get::<Vec<Node>>("/nodes")?.into_iter().filter(is_old);
-    let placement = spec.task_template.placement.get_or_insert_default();
-    placement.constraints.extend(old.map(|node| format!("node.id!={}", node.id)));
-    Ok(())
-}
-
-fn lacks_attach(version: &str) -> bool {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    matches!((numbers.next(), numbers.next()), (Some(Ok(0)), Some(Ok(..8))))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_compare_by_their_numbers() {
-        let versions = ["0.1.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "1.0.0"];
-        assert_eq!(versions.map(lacks_attach), [true, true, false, false, false, false]);
-    }
 }

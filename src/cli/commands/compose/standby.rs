@@ -21,7 +21,7 @@ pub(super) fn run(
     project: &Deployed,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
-    let client = project.client(&ctx.client).supported()?;
+    let client = project.client(&ctx.client);
     match command {
         StandbyCommand::Add(args) => add(&args.flags, &project.name, &client, ctx),
         StandbyCommand::Ls(args) => list(&args, &client, ctx),

@@ -105,9 +105,7 @@ fn summarize(now: &Usage, before: Option<&Usage>, warnings: &[Warning]) -> Value
         percent(nanos.checked_sub(earlier.cpu_nanos)?, elapsed)
     };
     let tasks = now.containers.iter().flatten().map(|it| {
-        // An older node sends only the ID, which is then the task's.
-        let task = if it.task_id.is_empty() { &it.id } else { &it.task_id };
-        (task.clone(), json!({ "cpu": task_cpu(&it.id, it.cpu_nanos), "memory": it.memory }))
+        (it.task_id.clone(), json!({ "cpu": task_cpu(&it.id, it.cpu_nanos), "memory": it.memory }))
     });
     json!({
         "time": age::now_micros() / 1_000,

@@ -8,7 +8,6 @@ mod removal;
 use std::io::IsTerminal;
 
 use skep_compose::stack::Service as Wanted;
-use skep_model::container::LEVEL;
 use skep_model::engine::container::ContainerInspect;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
@@ -18,7 +17,7 @@ use skep_model::problem::Problem;
 use crate::args::container::{Attach, Start};
 use crate::args::run::{ContainerFlags, Create, Run};
 use crate::attach::{self, signals};
-use crate::client::{Client, container_path, data, services};
+use crate::client::{Client, container_path, services};
 pub(super) use crate::commands::run::removal::prune;
 pub(super) use crate::commands::run::removal::remove;
 use crate::context::{Context, Destination};
@@ -72,7 +71,10 @@ fn write_for_run(args: &Run, ctx: &Context) -> Result<Service, CliError> {
             share_volumes(service, None);
             make_one_off(&mut service.spec, true);
         }
-        if args.detach { Ok(()) } else { await_client(&ctx.client, &mut service.spec) }
+        if !args.detach {
+            await_client(&mut service.spec);
+        }
+        Ok(())
     };
     if !args.rm || flags.name.is_some() {
         return write(ctx, &project_name(flags), flags, &args.words, &adjust);
@@ -105,7 +107,7 @@ fn write(
     adjust: &dyn Fn(&mut Wanted) -> Result<(), CliError>,
 ) -> Result<Service, CliError> {
     let client = &ctx.client;
-    check_level(client)?;
+    require_manager(client)?;
     flags.name.iter().try_for_each(|name| one_off::take_name(ctx, name))?;
     let mut stack = definition::stack(ctx, project, flags, words)?;
     adjust(&mut stack.services[0])?;
@@ -118,16 +120,9 @@ fn write(
     client.get(&format!("/services/{project}_{}", KEY))
 }
 
-fn check_level(client: &Client) -> Result<(), CliError> {
-    // On a worker, this request fails with the right advice.
-    client.get_text("/nodes")?;
-    if data::feature_level(client)? >= LEVEL {
-        return Ok(());
-    }
-    Err(plain(
-        Problem::new(format!("this command needs feature level {LEVEL}"))
-            .run("upgrade all nodes, then run", "skep upgrade --finalize"),
-    ))
+/// On a worker, this fails with the right advice.
+fn require_manager(client: &Client) -> Result<(), CliError> {
+    client.get_text("/nodes").map(drop)
 }
 
 /// The service of a container that is its only one.
@@ -160,7 +155,7 @@ pub(super) fn start_attached(args: &Start, ctx: &mut Context) -> Result<(), CliE
     if inspected.state.running {
         return attach_to(inspected.id, ctx);
     }
-    check_level(&ctx.client)?;
+    require_manager(&ctx.client)?;
     let service = service_of(&ctx.client, &inspected)?;
     // The `compose run` of 0.8.0 leaves a job without its command and its mounts.
     let is_emptied = service.spec.task_template.container_spec.iter().any(|it| it.await_attach);

@@ -113,7 +113,7 @@ fn with_hint(error: CliError) -> CliError {
     })
 }
 
-/// A node that does not respond, or runs an older release, lists nothing.
+/// A node that does not respond lists nothing.
 fn list(client: &Client) -> Result<Vec<Detached>, CliError> {
     let mut all = Vec::new();
     for node in

@@ -21,12 +21,11 @@ use skep_model::engine::state::StandbyState;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::clean_path;
 use skep_model::standby::FailureKind;
-use skep_model::standby::{EXCLUSION_LEVEL, Settings};
+use skep_model::standby::Settings;
 
 pub(super) use self::history_loss::{Consent, describe_history};
 pub(super) use self::promote::{promote, promote_after_loss};
 use crate::args::standby::{Add, AddFlags, Ls, Rm, StandbyCommand};
-use crate::client::data::feature_level;
 use crate::client::query::resolve_node;
 use crate::client::standbys::{PATH, fetch};
 use crate::client::{Client, encode};
@@ -136,7 +135,7 @@ fn add(args: &Add, ctx: &mut Context) -> Result<(), CliError> {
     old.max_age.take_if(|it| *it == default_age);
     (request.name, request.settings) = (name.clone(), request.settings.or(&old));
     let changes_delay = request.settings.failover_after != old.failover_after;
-    send_add(&ctx.client, &request)?;
+    ctx.client.post(PATH, &request)?;
     let mut added =
         fetch(&ctx.client)?.into_iter().find(is_meant).ok_or_else(|| no_standby(&name))?;
     // The list of data changes only with the next round.
@@ -280,17 +279,6 @@ fn check_promotable(standby: &Standby) -> Result<(), CliError> {
         "a promotion of the standby would fail: "
     };
     Err(plain(standby.destination_problem.clone().single_line().prefixed(context)))
-}
-
-/// Refuses exclusions that an older daemon would ignore.
-fn send_add(client: &Client, request: &StandbyRequest) -> Result<(), CliError> {
-    if !request.exclude.is_empty() && feature_level(client)? < EXCLUSION_LEVEL {
-        return Err(plain(
-            Problem::new(format!("excluding data needs feature level {EXCLUSION_LEVEL}"))
-                .run("see", "skep help upgrading"),
-        ));
-    }
-    client.post(PATH, request).map(drop)
 }
 
 fn remove(args: &Rm, ctx: &mut Context) -> Result<(), CliError> {

@@ -5,12 +5,10 @@ use std::time::{Duration, Instant};
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
 use skep_model::problem::Problem;
-use skep_model::standby::PROMOTION_KIND_LEVEL;
 
 use super::promote::{Failure, Loss, attempt};
 use super::{PATH, explain_exclusions, fetch, names, node_id, services, watch};
 use crate::client::Client;
-use crate::client::data::feature_level;
 use crate::commands::binds;
 use crate::context::Context;
 use crate::error::{CliError, plain};
@@ -28,10 +26,7 @@ pub(in crate::commands) fn between(
     from: Option<&str>,
     to: Option<&str>,
 ) -> Result<Vec<Standby>, CliError> {
-    let mut all: Vec<Standby> = match client.get(PATH) {
-        Err(error) if error.is_not_found() => return Ok(Vec::new()),
-        result => result?,
-    };
+    let mut all: Vec<Standby> = client.get(PATH)?;
     if all.is_empty() {
         return Ok(all);
     }
@@ -84,15 +79,12 @@ fn refusal(standby: &Standby, failure: &Failure) -> Problem {
 /// What a switchover does.
 pub(super) fn describe(standby: &Standby, client: &Client) -> Result<String, CliError> {
     let (from, to) = (&standby.holder_name, &standby.node_name);
-    let first = match feature_level(client)? >= PROMOTION_KIND_LEVEL {
-        true => "Both nodes first compare all files while the services run.",
-        false => "The restore points are deleted.",
-    };
     let paths = binds::written(&standby.data, client)?
         .filter(|_| !cannot_write(client, &standby.holder_id))
         .map(|it| format!("\nServices write to {it}, so only {to} will have files there."));
     Ok(format!(
-        "{first}\nThe services stop on {from}, and start on {to} once their last writes are copied.{}",
+        "Both nodes first compare all files while the services run.\n\
+         The services stop on {from}, and start on {to} once their last writes are copied.{}",
         paths.unwrap_or_default()
     ))
 }
@@ -113,11 +105,7 @@ pub(super) fn finish(old: &Standby, is_lossless: bool, ctx: &mut Context) -> Res
             "{from} becomes the standby later: {}",
             with_own_names(&problem(&new))
         ))?;
-    } else if is_lossless
-        && new.error.is_empty()
-        && feature_level(&ctx.client)? >= PROMOTION_KIND_LEVEL
-        && new.state != StandbyState::Incomplete
-    {
+    } else if is_lossless && new.error.is_empty() && new.state != StandbyState::Incomplete {
         let start = Instant::now();
         watch(
             &new,

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use skep_model::engine::node::Node;
 use skep_model::engine::upgrade::{NodeUpgrade, PATH};
-use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 
@@ -53,12 +52,6 @@ struct Plan {
     lacks_manager: bool,
 }
 
-/// Why a node reports no state.
-enum Absence {
-    TooOld,
-    Away(String),
-}
-
 pub(super) fn run(folder: &str, args: &Upgrade, ctx: &mut Context) -> Result<(), CliError> {
     let release = Release::open(folder)?;
     let plan = plan(&release, ctx)?;
@@ -87,14 +80,6 @@ pub(super) fn run(folder: &str, args: &Upgrade, ctx: &mut Context) -> Result<(),
 
 fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
     let mut nodes: Vec<Node> = ctx.client.get("/nodes")?;
-    match ctx.client.get_text(PATH) {
-        Err(error) if error.code() == ErrorCode::UnknownRoute => {
-            return Err(plain(format!(
-                "this manager's release is too old for --cluster: {BY_HAND}"
-            )));
-        }
-        response => response.map(drop)?,
-    }
     nodes.sort_by_key(|node| {
         let rank = node.manager_status.as_ref().map_or(2, |manager| u8::from(manager.leader));
         (rank, node.description.hostname.clone())
@@ -107,11 +92,7 @@ fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
         let is_manager = node.manager_status.is_some();
         let state = match fetch_state(&client, node.status.state == NodeState::Down) {
             Ok(state) => state,
-            Err(Absence::TooOld) => {
-                plan.skip(&name, "its release is too old for --cluster", BY_HAND);
-                continue;
-            }
-            Err(Absence::Away(reason)) => {
+            Err(reason) => {
                 plan.skip(&name, &reason, "run this command again when it is back");
                 plan.lacks_manager |= is_manager;
                 continue;
@@ -138,16 +119,16 @@ fn plan(release: &Release, ctx: &mut Context) -> Result<Plan, CliError> {
     Ok(plan)
 }
 
-fn fetch_state(client: &Client, is_down: bool) -> Result<NodeUpgrade, Absence> {
+/// The error says why the node reports no state.
+fn fetch_state(client: &Client, is_down: bool) -> Result<NodeUpgrade, String> {
     if is_down {
-        return Err(Absence::Away("it is down".to_owned()));
+        return Err("it is down".to_owned());
     }
     match client.get(PATH) {
         Ok(state) => Ok(state),
-        Err(error) if error.code() == ErrorCode::UnknownRoute => Err(Absence::TooOld),
         // An interrupted run may have restarted its daemon just now.
         Err(_) => wait_until(client, Duration::from_secs(10), |_| true)
-            .map_err(|reason| Absence::Away(format!("it did not respond {reason}"))),
+            .map_err(|reason| format!("it did not respond {reason}")),
     }
 }
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 use skep_model::engine::swarm::{Swarm, UnlockKey};
 use skep_model::engine::system::Info;
 use skep_model::engine::upgrade::{NodeUpgrade, PATH};
-use skep_model::problem::Problem;
 
 use super::host::data_root;
 use crate::args::host::Upgrade;
@@ -99,14 +98,6 @@ fn wait_until(
 
 /// Ends the rollback window of the cluster.
 fn finalize(ctx: &mut Context) -> Result<(), CliError> {
-    // A daemon at level 1 reports no level and does not have the route.
-    if ctx.client.get::<Swarm>("/swarm")?.feature_level == 0 {
-        return Err(plain(
-            Problem::new("this node's daemon is an older release")
-                .mention("run", "skep upgrade FILE")
-                .advise(" first"),
-        ));
-    }
     ctx.client.post_empty("/swarm/finalize-upgrade")?;
     let level = ctx.client.get::<Swarm>("/swarm")?.feature_level;
     ctx.print_line(&format!(

@@ -8,7 +8,6 @@ use skep_model::engine::node::Node;
 use skep_model::engine::state::CopyNodeState;
 use skep_model::engine::system::Info;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
-use skep_model::error_code::ErrorCode;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 
@@ -144,9 +143,6 @@ impl Target {
     pub(super) fn explain(&self, error: CliError) -> CliError {
         let hostname = &self.hostname;
         match error {
-            CliError::Daemon { status: 404, code: ErrorCode::UnknownRoute, .. } => {
-                plain(format!("{hostname} cannot export or import volumes: upgrade skep on it"))
-            }
             error if error.is_not_found() => error.with_suffix(&format!(" on {hostname}")),
             error => error,
         }

@@ -44,13 +44,11 @@ impl<'a> BindCopy<'a> {
         let export =
             self.client.stream("GET", &format!("{archive}?noPause=true"), Payload::None)?;
         let mut reader = ExportStream::new(export.body, None, ProgressBar::new("Copying", None));
-        let version = target.status.version.as_ref().filter(|_| target.status.has_content);
-        let can_merge = version.is_some_and(|version| !version.entries.is_empty());
-        if !can_merge {
-            // The target is empty, or is an older node, which replaces the bind as a whole.
+        if target.status.version.is_none() || !target.status.has_content {
+            // The target has nothing to merge with.
             let payload = Payload::Tar { reader: &mut reader, source_name: self.path.as_str() };
             target.client.stream("PUT", &format!("{archive}?update=true"), payload)?;
-            return Ok(version.map(|_| format!("{}.replaced-DATE-N", self.path)));
+            return Ok(None);
         }
         let invalid = |error: serde_json::Error| plain(error.to_string());
         let request = MergeRequest { baseline: baseline.cloned() };
@@ -65,8 +63,7 @@ impl<'a> BindCopy<'a> {
     /// Makes this copy its node's baseline. Call it once the other copy has all of its edits.
     pub(crate) fn record_baseline(&self) -> Result<(), CliError> {
         let content = self.status.version.as_ref().map(|version| version.fingerprint());
-        // An older node reports no entries, and keeps no baselines.
-        match content.filter(Fingerprint::has_entries) {
+        match content {
             Some(content) if self.status.baseline.as_ref() != Some(&content) => {
                 self.client.post(&self.route(), &content).map(drop)
             }

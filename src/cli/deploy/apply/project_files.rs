@@ -32,10 +32,7 @@ pub(crate) fn fetch(project: &str, client: &Client) -> Result<Option<ProjectFile
 
 /// The names of the projects whose files the managers have.
 pub(crate) fn list(client: &Client) -> Result<Vec<String>, CliError> {
-    match client.get(&path("")) {
-        Err(error) if error.is_not_found() => Ok(Vec::new()),
-        result => result,
-    }
+    client.get(&path(""))
 }
 
 /// The regular files that the loader has read.
@@ -195,10 +192,9 @@ pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Re
     project.omit_largest_files();
     warn_of_omitted_files(&project, "keep one on another machine", ctx)?;
     match ctx.client.post(&path(name), &project) {
-        // A manager of an older release keeps no files.
-        Err(error) if !error.is_not_found() => ctx.print_error(&format!(
+        Err(error) => ctx.print_error(&format!(
             "WARNING: cannot update the managers' copy of the project's files: {error}"
         )),
-        _ => Ok(()),
+        Ok(_) => Ok(()),
     }
 }

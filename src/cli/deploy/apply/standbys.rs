@@ -13,9 +13,8 @@ use skep_model::engine::state::StandbyState;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
 use skep_model::local_data::path_volume_name;
 use skep_model::problem::Problem;
-use skep_model::standby::{EXCLUSION_LEVEL, Settings};
+use skep_model::standby::Settings;
 
-use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::client::standbys::{PATH, fetch};
 use crate::context::Context;
@@ -222,7 +221,7 @@ fn is_satisfied(standby: Option<&json::Standby>, wanted: Settings) -> bool {
 fn apply_exclusions(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {
     let deployments = services.iter().map(|service| &service.desired.spec.deployment);
     let names = Vec::from_iter(deployments.flat_map(|it| it.standby_excluded.clone()));
-    if names.is_empty() || feature_level(&ctx.client)? < EXCLUSION_LEVEL {
+    if names.is_empty() {
         return Ok(());
     }
     for json::Standby { data, node_id: node, settings, state, excluded, node_removed, .. } in

@@ -136,8 +136,7 @@ fn remove_selection(
     selection: &Selection,
 ) -> Result<(), CliError> {
     let mut cluster = Cluster::fetch(&ctx.client, project)?;
-    // An older daemon has no standbys.
-    let standbys = standbys::fetch(&ctx.client).unwrap_or_default();
+    let standbys = standbys::fetch(&ctx.client)?;
     if selection.is_dry_run {
         cluster.services.retain(|service| !selection.services.contains(&service.spec.name));
     }

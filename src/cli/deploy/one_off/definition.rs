@@ -7,11 +7,9 @@ use skep_model::engine::service::{ReplicatedJob, ServiceMode, ServiceSpec};
 use skep_model::engine::task::Task;
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
-use skep_model::service::CONSOLE_SIZE_LEVEL;
 
 use crate::attach::exec::terminal_size;
 use crate::client::Client;
-use crate::client::data::feature_level;
 use crate::deploy::load::LoadOptions;
 use crate::deploy::select::load_stack;
 use crate::deploy::spec::{SLOT, container, is_unnamed};
@@ -92,10 +90,9 @@ pub(crate) fn share_volumes(job: &mut Service, replica: Option<&Task>) {
 }
 
 /// Makes the first start keep its output for this command, and gives it this terminal's size.
-pub(crate) fn await_client(client: &Client, spec: &mut ServiceSpec) -> Result<(), CliError> {
+pub(crate) fn await_client(spec: &mut ServiceSpec) {
     spec.deployment.await_client = Some(0);
-    if container(spec).tty && feature_level(client)? >= CONSOLE_SIZE_LEVEL {
+    if container(spec).tty {
         container(spec).console_size = terminal_size();
     }
-    Ok(())
 }

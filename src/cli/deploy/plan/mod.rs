@@ -38,7 +38,6 @@ use skep_model::engine::network::NetworkCreate;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::kind::ServiceKind;
 use skep_model::problem::Problem;
-use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::verdict::Verdict;
 
 use self::addresses::{AddressPlan, AddressPlanner};
@@ -230,7 +229,7 @@ impl Draft<'_> {
         networks: &NetworkPlan<'_>,
     ) -> Result<AddressPlan, CliError> {
         let Self { stack, cluster, options, services, diagnostics } = self;
-        let holders = order::port_holders(&ctx.client, cluster.feature_level, services, retained)?;
+        let holders = order::port_holders(&ctx.client, services, retained)?;
         order::check_ports(services, &holders, diagnostics);
         resources::check_standbys(&ctx.client, services, cluster, diagnostics);
         let planner = AddressPlanner {
@@ -267,9 +266,8 @@ fn standby_names(stack: &Stack, cluster: &Cluster) -> Option<Vec<DataName>> {
         .iter()
         .filter(|it| !it.is_skipped || cluster.service(&it.spec.name).is_some());
     let names = deployed.flat_map(|it| &it.standbys).map(|it| it.request.name.clone());
-    (cluster.feature_level >= PROJECT_LEVEL
-        && !stack.services.iter().any(|it| is_run(it.spec.kind())))
-    .then(|| names.collect())
+    let has_run = stack.services.iter().any(|it| is_run(it.spec.kind()));
+    (!has_run).then(|| names.collect())
 }
 
 /// The services whose addresses the deploy can free.

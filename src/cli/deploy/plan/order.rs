@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use skep_compose::diagnostic::Diagnostics;
-use skep_model::container::LEVEL;
 use skep_model::engine::service::{PortConfig, Service};
 use skep_model::problem::Problem;
 use skep_model::service::sharing::SERVICE_PREFIX;
@@ -18,7 +17,6 @@ use crate::tasks;
 /// Leaves out the services whose ports are free, because they are stopped or exited.
 pub(crate) fn port_holders<'a>(
     client: &Client,
-    feature_level: u32,
     planned: &[ServicePlan],
     existing: &[&'a Service],
 ) -> Result<Vec<&'a Service>, CliError> {
@@ -29,11 +27,7 @@ pub(crate) fn port_holders<'a>(
     } else {
         Vec::new()
     };
-    Ok(existing
-        .iter()
-        .copied()
-        .filter(|it| feature_level < LEVEL || !is_idle(it, &tasks))
-        .collect())
+    Ok(existing.iter().copied().filter(|it| !is_idle(it, &tasks)).collect())
 }
 
 /// Reports published ports that are taken. If a service of the stack gives up a port that another

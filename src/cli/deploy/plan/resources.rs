@@ -8,7 +8,6 @@ use skep_model::engine::swarm::Swarm;
 use skep_model::engine::volume::{Volume, VolumeCreate};
 use skep_model::kind::ServiceKind;
 use skep_model::problem::Problem;
-use skep_model::standby::LEVEL;
 
 use super::services::ServicePlan;
 use crate::client::{Client, encode};
@@ -146,13 +145,7 @@ pub(crate) fn check_standbys(
 ) {
     for Standby { origin, request } in services.iter_mut().flat_map(|it| &mut it.desired.standbys) {
         let node = &request.node;
-        if cluster.feature_level < LEVEL {
-            origin.error(
-                diagnostics,
-                Problem::new(format!("a standby needs feature level {LEVEL}"))
-                    .run("see", "skep help upgrading"),
-            );
-        } else if cluster.nodes.len() < 2 {
+        if cluster.nodes.len() < 2 {
             // The survivor of two machines must be able to deploy the unchanged file.
             origin
                 .warning(diagnostics, "a standby needs a second node: join one, and deploy again");

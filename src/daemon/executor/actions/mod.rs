@@ -370,7 +370,6 @@ impl ActionRunner {
             return Ok(Outcome::Discarded);
         }
         if let Ok(Some(record)) = TaskRecord::read(&self.data, task) {
-            self.refuse_second_writer(&record)?;
             // A bind source may have been lost, or fenced by a move, since the preparation.
             let claimed = record.task.deployment.data.binds.clone();
             let mounts = &record.task.spec.container.mounts;

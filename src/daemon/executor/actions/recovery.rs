@@ -58,7 +58,6 @@ impl ActionRunner {
                     recovered.fence = recovered.fence.max(record.fence);
                     let rebooted = record.boot_id != self.boot_id;
                     let TaskRecord { task, networks, local_sequence, image, .. } = record;
-                    self.record_grace(&task, &container);
                     images.insert(id, image.to_string());
                     let check = self.recover_health_check(&task, &image.to_string(), &container);
                     recovered.tasks.push(RecoveredTask {
@@ -185,15 +184,6 @@ impl ActionRunner {
         log_err!(warn, written, "cannot write the record of task {}", task.id);
         let check = self.recover_health_check(&task, image, &container);
         RecoveredTask { task, networks, chain_index: None, container, rebooted: !running, check }
-    }
-
-    /// The first release started containers without recording their grace period.
-    fn record_grace(&self, task: &Task, container: &RecoveredContainer) {
-        if matches!(container, RecoveredContainer::Running { .. })
-            && let Err(err) = self.runtime.record_grace(task.id, task.spec.container.stop_grace)
-        {
-            log_chain!(warn, err, "task {}", task.id);
-        }
     }
 
     /// Returns a recovered task's health check, after killing any probe left by an earlier daemon.

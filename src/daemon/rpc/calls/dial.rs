@@ -23,13 +23,8 @@ pub(super) async fn dial_manager(shared: &Shared, call: Call) -> Result<Connecti
     let any = directory.managers.first_key_value();
     let any = any.map(|(node, address)| ManagerAddress { node: *node, address: address.clone() });
     let manager = directory.last_leader().or(any).ok_or("this node knows no manager")?;
-    match managers::dial(shared, &manager, call).await {
-        Ok(dialled) => Ok(dialled.connection),
-        Err(managers::CallError::Dial(DialError::Refused {
-            refusal: Refusal::NoSuchCall, ..
-        })) => Err(format!("the manager at {} runs an older release", manager.address)),
-        Err(error) => Err(error_chain::format(&error)),
-    }
+    let dialled = managers::dial(shared, &manager, call).await;
+    dialled.map(|it| it.connection).map_err(|error| error_chain::format(&error))
 }
 
 /// A node's best known `host:port`.

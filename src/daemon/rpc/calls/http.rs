@@ -165,9 +165,6 @@ impl RpcClient {
         };
         match block_on(upgrade).map_err(PassError::Connection)? {
             (StatusCode::SWITCHING_PROTOCOLS, socket) => Ok(socket),
-            (StatusCode::NOT_FOUND, _) => {
-                Err(PassError::Failed("it runs an older release; upgrade it".into()))
-            }
             (status, _) => Err(PassError::Busy(format!("it responded HTTP/1.1 {status}").into())),
         }
     }

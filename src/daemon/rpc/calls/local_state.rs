@@ -13,7 +13,7 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_host::peers::{
-    AuthorizedCall, Connection, ConnectionError, DialError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
+    AuthorizedCall, Connection, ConnectionError, ExpectedPeer, RESPONSE_TIMEOUT, resolve,
 };
 use skep_logic::restore::{LOCAL_STATE_BYTES_MAX, LocalState, ReturningNode};
 use skep_model::protocol::peer::{Call, Message, Refusal};
@@ -46,7 +46,7 @@ impl RpcClient {
         }
         self.spawn(async move |shared: Arc<Shared>| match fetch(&shared, &node, epoch).await {
             Ok(state) => {
-                node.state = state;
+                node.state = Some(state);
                 shared.send_event(RpcEvent::NodeReturned(node)).await;
             }
             Err(err) => {
@@ -56,24 +56,12 @@ impl RpcClient {
     }
 }
 
-/// Returns `None` if the node's release does not have this call.
-async fn fetch(
-    shared: &Shared,
-    node: &ReturningNode,
-    epoch: u64,
-) -> Result<Option<LocalState>, String> {
+async fn fetch(shared: &Shared, node: &ReturningNode, epoch: u64) -> Result<LocalState, String> {
     let addresses = resolve(&node.address).await.map_err(|err| error_chain::format(&err))?;
     let address = *addresses.first().ok_or("it has no address")?;
     let dial = shared.endpoint.dial(address, ExpectedPeer::Member(node.id), Call::LocalState);
-    let mut connection = match Box::pin(dial).await {
-        Ok(dialled) => dialled.connection,
-        Err(DialError::Refused { refusal: Refusal::NoSuchCall, .. }) => {
-            log::warn!("node {} runs an older release; it gets the tasks in the backup", node.id);
-            return Ok(None);
-        }
-        Err(err) => return Err(error_chain::format(&err)),
-    };
-    read_state(&mut connection, epoch).await.map(Some)
+    let mut dialled = Box::pin(dial).await.map_err(|err| error_chain::format(&err))?;
+    read_state(&mut dialled.connection, epoch).await
 }
 
 async fn read_state(connection: &mut Connection, epoch: u64) -> Result<LocalState, String> {

@@ -8,7 +8,7 @@ use async_channel::{Receiver, Sender};
 use async_io::Timer;
 use skep_base::error_chain;
 use skep_base::id::NodeId;
-use skep_host::peers::{AuthorizedCall, Connection, ConnectionError, DialError};
+use skep_host::peers::{AuthorizedCall, Connection, ConnectionError};
 use skep_model::protocol::peer::{
     BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, Message, Refusal, Source,
 };
@@ -100,10 +100,9 @@ async fn ask(
             turn.report(shared.clock.mono(), progress.load(Ordering::Relaxed));
         }
     }
-    let Some(mut connection) = dial_leader(shared).await? else {
-        respond(ImageResponse::Unavailable(String::new())).await;
-        return Ok(());
-    };
+    let leader = shared.directory.lock().last_leader().ok_or("no leader is known")?;
+    let dialled = managers::dial(shared, &leader, Call::Locate).await;
+    let mut connection = dialled.map_err(|error| error_chain::format(&error))?.connection;
     let text = |err: ConnectionError| error_chain::format(&err);
     connection.sender.send(&Message::ImageRequest(request)).await.map_err(text)?;
     loop {
@@ -127,17 +126,5 @@ async fn ask(
         if connection.sender.send(&Message::ImageRequest(report)).await.is_err() {
             return Ok(());
         }
-    }
-}
-
-/// Returns `None` if the leader runs an older release.
-async fn dial_leader(shared: &Shared) -> Result<Option<Connection>, String> {
-    let leader = shared.directory.lock().last_leader();
-    match managers::dial(shared, &leader.ok_or("no leader is known")?, Call::Locate).await {
-        Ok(dialled) => Ok(Some(dialled.connection)),
-        Err(managers::CallError::Dial(DialError::Refused {
-            refusal: Refusal::NoSuchCall, ..
-        })) => Ok(None),
-        Err(error) => Err(error_chain::format(&error)),
     }
 }

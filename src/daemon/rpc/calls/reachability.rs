@@ -21,9 +21,6 @@ use skep_model::protocol::peer::{Call, Message, Refusal};
 use crate::rpc::directory::SessionLeader;
 use crate::rpc::{RpcEvent, Shared};
 
-/// The first feature level with this call.
-pub(crate) const LEVEL: u32 = 6;
-
 /// Delay of a session's first probe. It keeps the handshakes out of a leader's failover.
 const DELAY_MIN: Duration = Duration::from_secs(3);
 

@@ -5,7 +5,7 @@
 //! edits. A bind with a standby can leave without notice, so the node also records it whenever a
 //! task starts or the claims change. A lost baseline is safe: every difference is then a conflict.
 //!
-//! Each baseline is a file in `node/bind-baselines`, which older releases ignore.
+//! Each baseline is a file in `node/bind-baselines`.
 
 use std::collections::BTreeMap;
 use std::fs;

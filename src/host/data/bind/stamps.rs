@@ -1,6 +1,6 @@
 //! The stamps of this node's bind sources, and the check before a task uses one.
 //!
-//! All stamps are in `node/bind-stamps` in the data root, which older releases ignore. A stamp
+//! All stamps are in `node/bind-stamps` in the data root. A stamp
 //! belongs to the path, so it stays when the user edits, replaces or deletes the files.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Turns the anonymous volume of a running task into a named one.
 //!
 //! The directory is renamed, which does not affect a running container. A symbolic link takes its
-//! place until the task is removed, so that an earlier release still finds it after a rollback.
+//! place until the task is removed, so that the task's anonymous name stays valid.
 
 use std::path::Path;
 

@@ -69,7 +69,6 @@ mod tests {
 
     use super::*;
     use crate::data::volume::Volumes;
-    use crate::install::stored_level;
 
     #[test]
     fn a_volume_with_options_never_becomes_a_plain_directory() {
@@ -78,9 +77,7 @@ mod tests {
         let options = from_text("type=nfs device=:/x o=addr=nas");
         let volumes = Volumes::for_test(root.join("volumes"));
         volumes.create(&"plain".into(), &none, &none).unwrap();
-        assert_eq!(stored_level::required(&root), 1);
         volumes.create(&"nas".into(), &none, &options).unwrap();
-        assert_eq!(stored_level::required(&root), 2);
         let hex = skep_base::hex::encode(fs::read(volume_dir.join(FILE)).unwrap());
         expect_test::expect_file!["../../../../tests/data/wire/volume-options-1.hex"]
             .assert_eq(&format!("{hex}\n"));
@@ -96,7 +93,6 @@ mod tests {
         let error = volumes.ensure(&"nas".into(), &none, &none).unwrap_err().to_string();
         assert!(error.contains("cannot read the volume's driver options"), "{error}");
         assert!(volumes.get(&"nas".into()).is_some(), "it can still be removed");
-        // This is also what the first release sees.
         fs::remove_file(volume_dir.join(FILE)).unwrap();
         volumes.ensure(&"nas".into(), &none, &none).unwrap_err();
         assert!(

@@ -15,7 +15,7 @@ use skep_model::engine::volume::{
 use skep_model::host_path::may_hold_data;
 use skep_model::label;
 use skep_model::problem::Problem;
-use skep_model::volume_copy::{LEVEL, Mismatch};
+use skep_model::volume_copy::Mismatch;
 
 use super::Planner;
 use super::configuration::Delivery;
@@ -96,7 +96,7 @@ impl Planner<'_> {
             {
                 continue;
             }
-            if is_written && self.catalog.has_level(LEVEL, &[]) {
+            if is_written {
                 let mut claims = self.catalog.record(path).claims.clone();
                 let void = claims.extract_if(.., |claim| self.is_void(path, claim));
                 plan.claims.extend(void.map(|claim| request(path, &claim.service, None)));

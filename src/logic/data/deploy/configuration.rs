@@ -10,7 +10,6 @@ use skep_model::edits::{self, Edits};
 use skep_model::engine::volume::DataStatus;
 use skep_model::problem::{Problem, argument};
 use skep_model::task::{Task, TaskState};
-use skep_model::volume_copy::BIND_LEVEL;
 
 use super::Planner;
 use super::find::Found;
@@ -61,7 +60,6 @@ impl Planner<'_> {
                 .records("/")
                 .iter()
                 .all(|(other, it)| !name.contains(other) || it.claims.is_empty())
-            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
             && self.status(name, self.local).is_some_and(|it| it.exists)
             && !service.eligible.iter().any(exists)
     }
@@ -81,7 +79,6 @@ impl Planner<'_> {
             && service.is_relative(name)
             && self.has_content(name, self.local)
             && self.is_configuration(name)
-            && self.catalog.has_level(BIND_LEVEL, &service.eligible)
             && has_version()
     }
 
@@ -108,9 +105,6 @@ impl Planner<'_> {
             }
             _ if !statuses.contains_key(&node) => {
                 ("that node does not respond", "deploy again later")
-            }
-            _ if !self.catalog.has_level(BIND_LEVEL, &[node]) => {
-                ("the cluster is not upgraded", "edit it there")
             }
             _ if here.version.is_some() && !there.has_content => return Delivery::Copy,
             Some(edits) if !edits.conflicts.is_empty() => {

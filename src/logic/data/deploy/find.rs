@@ -7,7 +7,7 @@ use skep_model::problem::Problem;
 use skep_model::standby::explain_detached;
 use skep_model::task::TaskState;
 use skep_model::volume::Claim;
-use skep_model::volume_copy::{LEVEL, Stamp};
+use skep_model::volume_copy::Stamp;
 
 use super::place::Placement;
 use super::service::{Definition, Planned};
@@ -229,8 +229,7 @@ impl Planner<'_> {
                 }
             };
             let nodes = Vec::from_iter(nodes.iter().copied().filter(|it| placement.admits(*it)));
-            let has_choice =
-                nodes.len() > 1 && !name.is_bind() && self.catalog.has_level(LEVEL, &[]);
+            let has_choice = nodes.len() > 1 && !name.is_bind();
             if chooses && has_choice && self.may_have_content(name) {
                 service.refuse(
                     Problem::new(format!(

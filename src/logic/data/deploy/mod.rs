@@ -5,8 +5,8 @@
 //!
 //! [`service`] reads the mounts, and [`find`] locates each volume and bind. [`place`] and
 //! [`new_groups`] choose each group's node, and [`binds`] and [`configuration`] bring the binds there.
-//! [`folder`], [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] stands in for claims until the
-//! cluster supports them. [`single_service`] plans a service outside a deploy.
+//! [`folder`], [`changes`], [`writers`] and [`mounts`] check the result. [`pins`] handles the
+//! stored pins of services. [`single_service`] plans a service outside a deploy.
 
 mod binds;
 mod changes;

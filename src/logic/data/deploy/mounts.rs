@@ -3,7 +3,6 @@
 use skep_model::data_name::DataName;
 use skep_model::host_path::{is_file_name, may_hold_data};
 use skep_model::problem::Problem;
-use skep_model::volume_copy::LEVEL;
 
 use super::Planner;
 use super::service::{Planned, Source};
@@ -117,11 +116,9 @@ impl Planner<'_> {
                 .about(path),
             );
         }
-        let has_claims =
-            self.catalog.has_level(LEVEL, &[]) || !service.result.borrow().pin.is_empty();
         let is_left_behind = service.eligible.len() == self.nodes().count().max(2)
             && service.new.count().is_some()
-            && !(has_claims && service.binds.contains(path))
+            && !service.binds.contains(path)
             && !(service.context.shared_binds || service.is_relative(path))
             && mount.driver_options.is_empty()
             && may_hold_data(path.as_str())

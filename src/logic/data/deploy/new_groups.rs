@@ -9,9 +9,7 @@ use std::cmp::Reverse;
 
 use skep_base::id::NodeId;
 use skep_model::kind::ServiceKind;
-use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::service::HOST_GATEWAY;
-use skep_model::volume_copy::BIND_LEVEL;
 
 use super::Planner;
 use super::find::Found;
@@ -71,8 +69,10 @@ impl Planner<'_> {
         }
         let count = |node| all.iter().filter(|it| it.nodes == [node]).count();
         let home = self.nodes().filter(|it| count(*it) > 0).min_by_key(|it| Reverse(count(*it)));
-        let has_choice = self.nodes().count() > 1 && self.catalog.has_level(PROJECT_LEVEL, &[]);
-        let Some(home) = home.filter(|_| has_choice) else { return };
+        let Some(home) = home else { return };
+        if self.nodes().count() == 1 {
+            return;
+        }
         for at in 0..all.len() {
             if all[at].may_follow() && self.fits(&all[at], home, all) {
                 (all[at].nodes, all[at].is_chosen, all[at].follows) = (vec![home], true, true);
@@ -104,12 +104,7 @@ impl Planner<'_> {
             placement.refers_to_host(),
             self.nodes().any(|it| placement.admits(it) && count_prepared(it) > 0),
         );
-        let has_bind = placement.found.iter().any(|it| it.name.is_bind());
-        // Without a bind to claim, the choice needs a leader that knows its label.
-        let has_effect = has_bind || self.catalog.has_level(BIND_LEVEL, &[]);
-        let nodes = self
-            .nodes()
-            .filter(|_| has_effect && (is_local || is_prepared || placement.has_new_volumes()));
+        let needs_choice = is_local || is_prepared || placement.has_new_volumes();
         let rank = |node: &NodeId| {
             let with_data = all.iter().filter(|other| !other.found.is_empty());
             let settled = with_data.clone().filter(|other| other.nodes.contains(node)).count();
@@ -127,7 +122,11 @@ impl Planner<'_> {
                 placement.earlier_choice() == Some(*node),
             ))
         };
-        let best = nodes.filter(|node| fits(placement, *node)).min_by_key(rank);
+        let best = if needs_choice {
+            self.nodes().filter(|node| fits(placement, *node)).min_by_key(rank)
+        } else {
+            None
+        };
         // The project's files must not stay behind when a node becomes suitable later.
         let has_files = placement.found.iter().any(|it| !it.nodes.is_empty());
         best.or_else(|| self.nodes().find(|node| has_files && placement.admits(*node)))

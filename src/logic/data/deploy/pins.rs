@@ -1,13 +1,10 @@
-//! Pins services to a node with a constraint, while the cluster's managers may not know the claims
-//! on binds. The first deploy at their feature level removes the pins, except from global services.
+//! The constraints with which deploys of releases up to 0.6.0 have pinned services to a node. Claims
+//! have replaced them, so a deploy removes the pins, except from global services.
 
 use skep_base::id::NodeId;
-use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
-use skep_model::volume_copy::LEVEL;
 
 use super::Planner;
-use super::place::Placement;
 use super::service::{Definition, Planned};
 
 /// The node to which an earlier deploy pinned the service.
@@ -16,20 +13,6 @@ pub(super) fn of(service: &Definition<'_>) -> Option<NodeId> {
 }
 
 impl Planner<'_> {
-    /// The node for a group that the claim on one volume does not keep together or with its binds.
-    pub(super) fn pin_group(&self, group: &Placement<'_>) -> Option<NodeId> {
-        let Placement { members, found, nodes, .. } =
-            (!self.catalog.has_level(LEVEL, &[])).then_some(group)?;
-        let previous = members.iter().find_map(|it| of(it.old.as_ref()?));
-        let previous = previous.filter(|node| !found.is_empty() && group.admits(*node));
-        let is_common = |name: &DataName| members.iter().all(|it| it.new.volumes().contains(name));
-        let drifts = members.len() > 1 && !found.iter().any(|it| is_common(&it.name));
-        let is_needed = drifts || previous.is_some() || found.iter().any(|it| it.name.is_bind());
-        let usable = self.nodes().filter(|node| drifts && group.admits(*node));
-        let any = usable.min_by_key(|node| !self.catalog.accepts_tasks(*node));
-        nodes.first().copied().filter(|_| is_needed).or(previous).or(any)
-    }
-
     /// Keeps the pin of a global service with a relative bind, and warns if it has none.
     pub(super) fn keep_global_pin(&self, service: &Planned<'_>) {
         let (None, Some(path)) = (service.new.count(), service.context.relative_paths.first())

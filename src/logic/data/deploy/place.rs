@@ -7,7 +7,6 @@ use skep_model::data_name::DataName;
 use skep_model::name::Name;
 use skep_model::problem::Problem;
 use skep_model::task::Task;
-use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
 
 use super::Planner;
 use super::find::Found;
@@ -61,7 +60,7 @@ impl Planner<'_> {
             group.extend(member.shared_names());
             constraints.extend(&member.new.task.spec.placement.constraints);
         }
-        for service in members.iter().filter(|_| self.catalog.has_level(LEVEL, &[])) {
+        for service in members {
             let data = &mut service.result.borrow_mut().data;
             data.binds.clone_from(&service.binds);
             data.group = group.iter().cloned().collect();
@@ -291,10 +290,9 @@ impl Planner<'_> {
         }
     }
 
-    /// Labels or pins the members, says where they run, and warns if they cannot start there.
+    /// Labels the members, says where they run, and warns if they cannot start there.
     pub(super) fn report_placement(&self, placement: &Placement<'_>) {
-        let (catalog, pin) = (self.catalog, self.pin_group(placement));
-        let nodes = pin.map_or_else(|| placement.nodes.clone(), |node| vec![node]);
+        let (catalog, nodes) = (self.catalog, &placement.nodes);
         if let [node] = nodes[..] {
             for Found { service, name, .. } in placement.found.iter().filter(|it| it.is_in_use) {
                 let wait = catalog.is_gone(node).then(|| self.explain_wait(name, node));
@@ -309,8 +307,7 @@ impl Planner<'_> {
         }
         let is_free = nodes.is_empty() || placement.is_chosen;
         let allowed = |node: &NodeId| placement.admits(*node) && (is_free || nodes.contains(node));
-        let chosen =
-            nodes.first().filter(|_| placement.is_chosen && catalog.has_level(BIND_LEVEL, &[]));
+        let chosen = if placement.is_chosen { nodes.first() } else { None };
         for service in &placement.members {
             let mut result = service.result.borrow_mut();
             let old = service.old.as_ref().map(|old| &old.spec().deployment.data);
@@ -318,7 +315,7 @@ impl Planner<'_> {
             result.data.preferred_node = preferred.map(|node| node.to_string()).unwrap_or_default();
             result.data.moves =
                 if placement.follows { Some(0) } else { old.and_then(|it| it.moves) };
-            result.pin = pin.map(|node| node.to_string()).unwrap_or_default();
+
             result.allowed_nodes = self.nodes().filter(allowed).map(|it| it.to_string()).collect();
             let is_new = placement
                 .found
@@ -326,7 +323,7 @@ impl Planner<'_> {
                 .any(|it| !it.is_in_use && std::ptr::eq(it.service, *service))
                 || (service.old.is_none() && service.data().is_empty());
             let is_news = is_new && service.eligible.len() > 1 && !placement.follows;
-            let note = self.note(service, &nodes).filter(|_| is_news);
+            let note = if is_news { self.note(service, nodes) } else { None };
             result.note = note.unwrap_or_default();
         }
     }
@@ -334,7 +331,6 @@ impl Planner<'_> {
     /// Says which data a service keeps, and where.
     fn note(&self, service: &Planned<'_>, nodes: &[NodeId]) -> Option<Problem> {
         let (sources, mut data) = (service.new.sources(), service.data());
-        data.retain(|it| !it.is_bind() || !nodes.is_empty() || self.catalog.has_level(LEVEL, &[]));
         let mut image_paths = Vec::new();
         for source in sources.iter().filter(|source| source.mount.keeps_image_path()) {
             if data.extract_if(.., |name| *name == source.name).count() > 0 {

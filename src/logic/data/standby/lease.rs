@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use skep_base::id::NodeId;
 use skep_model::deployment::Deployment;
-use skep_model::lease::{EXTENDED_LEVEL, Lease};
+use skep_model::lease::Lease;
 use skep_model::node::{Node, Role};
 use skep_model::problem::Problem;
 use skep_model::service::{OnDisconnect, TaskSpec};
-use skep_model::standby::{LEVEL, Standby};
+use skep_model::standby::Standby;
 
 use crate::store::Store;
 
@@ -48,9 +48,6 @@ pub(crate) fn has_quorum_without(nodes: &[&Node], lost: Option<NodeId>) -> bool 
 
 /// The lease that a task on `node` needs for the `standbys` of its data. `deployment` is that of its
 /// service. A failover that can never happen needs none.
-///
-/// An older node would enforce a short lease, so the task gets one while it may run on such a node.
-/// The node's upgrade then changes the result, which replaces the task.
 pub(crate) fn required_lease(
     store: &Store,
     standbys: &[&Standby],
@@ -61,20 +58,14 @@ pub(crate) fn required_lease(
     if spec.on_disconnect == OnDisconnect::Stop {
         return None;
     }
-    let (delay, node_level) = if standbys.is_empty() {
-        let delay = deployment.failover_after?;
-        // A node from before standbys would ignore the lease.
-        (delay, store.nodes().map(|it| it.feature_level()).min().filter(|it| *it >= LEVEL)?)
+    let delay = if standbys.is_empty() {
+        deployment.failover_after?
     } else {
-        let delay = standbys.iter().filter_map(|it| it.settings.failover_after).min()?;
-        let nodes = standbys.iter().flat_map(|it| [it.copied.holder, it.node]);
-        let levels = nodes.filter_map(|id| store.node(id)).map(|it| it.feature_level());
-        (delay, levels.min().unwrap_or(EXTENDED_LEVEL))
+        standbys.iter().filter_map(|it| it.settings.failover_after).min()?
     };
     let holder = standbys.first().map(|it| it.copied.holder);
     if failover_obstacle(&mut store.nodes().map(AsRef::as_ref), node.or(holder)).is_some() {
         return None;
     }
-    let is_supported = node_level.min(store.cluster()?.feature_level) >= EXTENDED_LEVEL;
-    Some(if is_supported { Lease::for_failover(spec, delay) } else { Lease::short(spec) })
+    Some(Lease::for_failover(spec, delay))
 }

@@ -9,7 +9,7 @@ use skep_model::label;
 use skep_model::lease::Lease;
 use skep_model::problem::Problem;
 use skep_model::service::{Labels, OnDisconnect, Service};
-use skep_model::standby::{Copied, Freshness, Goal, LEVEL, Phase, Standby};
+use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby};
 use skep_model::task::{LEASE, LEASE_MARGIN, Task};
 use skep_model::update_labels::UpdateLabels;
 use skep_model::volume::Claim;
@@ -361,7 +361,6 @@ fn check_source(
     group: &Group<'_>,
 ) -> Result<(), Problem> {
     catalog.store.node(holder).ok_or("the node with the data was removed: promote the standby")?;
-    check_level(catalog, holder)?;
     let first = group.names.iter().find(|name| catalog.record(name).is_claimed_on(holder));
     let first = first.ok_or_else(|| {
         let problem = Problem::new("no service uses the data any more")
@@ -386,15 +385,5 @@ fn check_source(
 
 fn check_target(catalog: &Catalog<'_>, id: NodeId, group: &Group<'_>) -> Result<(), Problem> {
     catalog.store.node(id).ok_or("the standby's node was removed: add a standby on another")?;
-    check_level(catalog, id).and_then(|()| group.check_target(catalog, id))
-}
-
-fn check_level(catalog: &Catalog<'_>, node: NodeId) -> Result<(), Problem> {
-    let outdated = || {
-        Problem::new(format!(
-            "{} runs an older release: upgrade skep there",
-            catalog.node_name(node)
-        ))
-    };
-    catalog.has_level(LEVEL, &[node]).then_some(()).ok_or_else(outdated)
+    group.check_target(catalog, id)
 }

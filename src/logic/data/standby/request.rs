@@ -8,9 +8,7 @@ use skep_model::data_name::DataName;
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::engine::volume::{DataSize, DataStatus, FreeSpace};
 use skep_model::problem::Problem;
-use skep_model::standby::{
-    EXCLUSION_LEVEL, Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand,
-};
+use skep_model::standby::{Phase, READ_ONLY_BYTES_MAX, Settings, Standby, StandbyCommand};
 
 use super::candidates::{claimed_group, find};
 use crate::data::{Catalog, Group};
@@ -43,20 +41,19 @@ pub fn add_command(
     let settings = requested_settings(request, existing);
     let old = existing.map(|it| it.excluded.clone()).unwrap_or_default();
     let mut excluded = exclusions(&group, request, &old)?;
-    let (mut needed, can_exclude) = (0_u64, catalog.has_level(EXCLUSION_LEVEL, &[]));
+    let mut needed = 0_u64;
     let is_wanted = |root: &DataName| root.contains(&name) || request.include.contains(root);
     let deployments = group.services().map(|service| &service.spec.deployment);
     let in_file = Vec::from_iter(deployments.flat_map(|it| it.standby_excluded.clone()));
     let mut added = group.roots();
     added.retain(|root| !excluded.contains(root));
-    excluded
-        .extend(added.extract_if(.., |it| can_exclude && in_file.contains(it) && !is_wanted(it)));
+    excluded.extend(added.extract_if(.., |it| in_file.contains(it) && !is_wanted(it)));
     added.retain(|root| existing.is_none_or(|it| !it.covers(root)));
     let mut binds = Vec::new();
     for root in added {
         let source = measure(holder, &root).unwrap_or_default();
         let size = source.size.clone().unwrap_or_default();
-        if can_exclude && !is_wanted(&root) && is_left_out(catalog, &root, &size) {
+        if !is_wanted(&root) && is_left_out(catalog, &root, &size) {
             check_has_substitute(
                 catalog,
                 &root,
@@ -73,8 +70,10 @@ pub fn add_command(
     let new = || find(catalog, &name, node, &excluded, &wanted).unwrap_or_default();
     let candidates = existing.map_or_else(new, |it| vec![it.clone()]);
     let shortage = |Standby { node, .. }: &Standby| {
-        let is_known = needed > 0 && catalog.has_level(EXCLUSION_LEVEL, &[*node]);
-        let space = is_known.then(|| measure(*node, &name)).flatten()?.standby_space;
+        if needed == 0 {
+            return None;
+        }
+        let space = measure(*node, &name)?.standby_space;
         (space < needed).then(|| explain_shortage(&catalog.node_name(*node), needed, space))
     };
     let obstacle = |candidate: &Standby| {

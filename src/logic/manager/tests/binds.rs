@@ -5,7 +5,7 @@ use skep_model::node::NodeState;
 use skep_model::service::Mode;
 use skep_model::service::{Device, ServiceSpec};
 use skep_model::standby::{Freshness, Goal, StandbyCommand};
-use skep_model::volume_copy::{BIND_LEVEL, Stamp};
+use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::Phase;
 
 use super::local_data::{copy, with_bind};
@@ -18,7 +18,7 @@ use crate::restore::takeover::{self, Presence};
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data` and a bind, both of generation 1.
     pub(super) fn with_stamped_bind(path: &str) -> Self {
-        let mut swarm = Self::at_level(BIND_LEVEL, &[]);
+        let mut swarm = Self::new(&[]);
         swarm.describe(1, vec![copy("data", 11, 0), copy(path, 12, 0)], &[]);
         swarm.create("db", &["data"], |it| with_bind(it, path));
         swarm.describe(1, vec![copy("data", 11, 1), copy(path, 12, 1)], &[]);

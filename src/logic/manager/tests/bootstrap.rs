@@ -1,5 +1,6 @@
 //! Tests of bootstrap, forced recovery from lost quorum, epochs and leadership transfer.
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{ClusterId, Id, NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
@@ -29,7 +30,7 @@ pub(in crate::manager) fn config() -> Config {
         report_batch: Span::from_millis(100),
         snapshot_after_bytes: 1 << 20,
         advertise: "10.0.0.7:2377".to_owned(),
-        feature_level: 1,
+        feature_level: OLDEST_LEVEL,
         timing: Timing::default(),
     }
 }
@@ -343,7 +344,7 @@ fn workers_never_see_an_unpersisted_term() {
         let (node, description) = (NodeId::new(20), NodeDescription::default());
         manager.step(
             now(Time(0)),
-            Input::WorkerJoined { node, description, feature_level: 1 },
+            Input::WorkerJoined { node, description, feature_level: OLDEST_LEVEL },
             &mut out,
         );
         for output in out.drain(..) {
@@ -418,7 +419,7 @@ fn report_during_a_failed_leadership_transfer_is_logged() {
     let command = Command::CreateService { spec: Box::new(spec) };
     harness.step(Input::Command { request: RequestId::new(30), command });
     let (node, description) = (NodeId::new(LOCAL_ID), NodeDescription::default());
-    harness.step(Input::WorkerJoined { node, description, feature_level: 1 });
+    harness.step(Input::WorkerJoined { node, description, feature_level: OLDEST_LEVEL });
     (0..4).for_each(|_| harness.ack_log(8));
     let task = harness.manager.store().tasks().next().unwrap().as_ref().clone();
     assert_eq!(task.node, Some(node));
@@ -468,7 +469,7 @@ fn joining_worker_waits_for_planned_entries_to_commit() {
     let planned = harness.manager.leader.planned.index();
     assert!(planned > harness.manager.store().index(), "the entry is in flight");
     let (node, description) = (NodeId::new(LOCAL_ID), NodeDescription::default());
-    harness.step(Input::WorkerJoined { node, description, feature_level: 1 });
+    harness.step(Input::WorkerJoined { node, description, feature_level: OLDEST_LEVEL });
     assert_eq!(harness.assigned, []);
     harness.ack_log(8);
     assert!(harness.manager.store().index() >= planned);

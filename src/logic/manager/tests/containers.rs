@@ -1,8 +1,7 @@
 //! Containers that outlive their tasks, on a manager with three workers.
 
 use skep_base::id::TaskId;
-
-use skep_model::container::{ContainerStanding, LEVEL, ReplicaCommand};
+use skep_model::container::{ContainerStanding, ReplicaCommand};
 use skep_model::node::Availability;
 use skep_model::service::{FailureAction, Mode, PublishMode, RestartCondition, UpdateOrder};
 use skep_model::task::{Task, TaskState, TaskStatus};
@@ -15,8 +14,8 @@ use crate::task_status::status;
 use crate::worker_protocol::Report;
 
 impl Swarm {
-    fn with_project(level: u32, mode: Mode, condition: RestartCondition) -> Self {
-        let mut swarm = Self::at_level(level, &[]);
+    fn with_project(mode: Mode, condition: RestartCondition) -> Self {
+        let mut swarm = Self::new(&[]);
         swarm.create("web", &[], |spec| {
             skep_model::fixture::mark_compose_service(spec, "app", "web", false);
             spec.task.container.labels = spec.labels.clone();
@@ -87,27 +86,21 @@ fn a_container_lasts_until_its_definition_or_node_changes() {
             false,
         ),
     ];
-    for level in [LEVEL - 1, LEVEL] {
-        for (name, change, lasts) in changes {
-            let mut swarm = Swarm::with_project(level, ONE, RestartCondition::Any);
-            let old = swarm.settle_containers().remove(0);
-            change(&mut swarm, &old);
-            let new = swarm.settle_containers().remove(0);
-            assert_ne!(new.id, old.id, "{name}");
-            assert_eq!(new.container_id() == old.id, lasts && level == LEVEL, "{name} at {level}");
-            let standing = swarm.0.manager.store().task(old.id).unwrap().standing;
-            assert_eq!(
-                standing == ContainerStanding::Superseded,
-                new.node != old.node && level == LEVEL,
-                "{name}"
-            );
-        }
+    for (name, change, lasts) in changes {
+        let mut swarm = Swarm::with_project(ONE, RestartCondition::Any);
+        let old = swarm.settle_containers().remove(0);
+        change(&mut swarm, &old);
+        let new = swarm.settle_containers().remove(0);
+        assert_ne!(new.id, old.id, "{name}");
+        assert_eq!(new.container_id() == old.id, lasts, "{name}");
+        let standing = swarm.0.manager.store().task(old.id).unwrap().standing;
+        assert_eq!(standing == ContainerStanding::Superseded, new.node != old.node, "{name}");
     }
 }
 
 #[test]
 fn a_crash_loop_keeps_its_container_beyond_the_task_history() {
-    let mut swarm = Swarm::with_project(LEVEL, ONE, RestartCondition::Any);
+    let mut swarm = Swarm::with_project(ONE, RestartCondition::Any);
     let first = swarm.settle_containers()[0].id;
     for _ in 0..8 {
         let task = swarm.settle_containers().remove(0);
@@ -122,7 +115,7 @@ fn a_crash_loop_keeps_its_container_beyond_the_task_history() {
 fn one_of_several_replicas_stays_stopped_until_it_is_started() {
     for mode in [Mode::Replicated { replicas: 3 }, Mode::Global] {
         for condition in [RestartCondition::Any, RestartCondition::None] {
-            let mut swarm = Swarm::with_project(LEVEL, mode, condition);
+            let mut swarm = Swarm::with_project(mode, condition);
             let task = swarm.settle_containers()[0].id;
             for should_run in [false, false, true, true] {
                 swarm.execute(Command::Replica(ReplicaCommand { task, should_run })).unwrap();
@@ -141,7 +134,7 @@ fn one_of_several_replicas_stays_stopped_until_it_is_started() {
 #[test]
 fn a_command_sees_an_exit_that_is_not_yet_in_the_log() {
     let ports = vec![fixture::port(8080, PublishMode::Ingress)];
-    let mut swarm = Swarm::with_project(LEVEL, ONE, RestartCondition::None);
+    let mut swarm = Swarm::with_project(ONE, RestartCondition::None);
     swarm.0.update_service("web", |spec| spec.endpoint.ports.clone_from(&ports));
     let task = swarm.settle_containers().remove(0);
     let mut spec = fixture::spec("other", "image", 1);
@@ -155,7 +148,7 @@ fn a_command_sees_an_exit_that_is_not_yet_in_the_log() {
 
 #[test]
 fn the_container_that_survives_a_start_first_rollback_is_started_again() {
-    let mut swarm = Swarm::with_project(LEVEL, ONE, RestartCondition::Any);
+    let mut swarm = Swarm::with_project(ONE, RestartCondition::Any);
     let survivor = swarm.settle_containers().remove(0);
     swarm.0.update_service("web", |spec| {
         let config = spec.update.get_or_insert_default();

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::dispatcher::{self, Dispatcher};
@@ -150,7 +151,7 @@ impl Harness {
     }
 
     fn join_as(&mut self, node: NodeId, description: NodeDescription) {
-        self.step(Input::WorkerJoined { node, description, feature_level: 1 });
+        self.step(Input::WorkerJoined { node, description, feature_level: OLDEST_LEVEL });
         self.step(Input::Health { node, state: NodeState::Ready });
     }
 
@@ -189,7 +190,7 @@ impl Harness {
         self.step(Input::WorkerJoined {
             node: WORKER,
             description: NodeDescription::default(),
-            feature_level: 1,
+            feature_level: OLDEST_LEVEL,
         });
         self.writes = 0;
         for _ in 0..10 {

@@ -1,12 +1,14 @@
 //! Tests of mixed-release clusters: when the feature level rises, and how older nodes are handled.
 
 use skep_base::encoding::wire::HardState;
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL};
 use skep_base::id::{NodeId, RequestId};
 use skep_base::time::{Now, Span, Time, Wall};
+use skep_model::cluster::Cluster;
 use skep_model::entry::Change;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
 use skep_model::object::Object;
-use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition};
+use skep_model::service::{Mode, RestartCondition};
 use skep_model::task::{Task, TaskState, TaskStatus};
 use skep_raft::io::{Body, Message, Payload, Recovered};
 
@@ -20,6 +22,9 @@ use crate::manager::recover::RecoverError;
 use crate::manager::{Manager, TooOld};
 use crate::worker_protocol::Report;
 
+const OLD: u32 = OLDEST_LEVEL;
+const NEW: u32 = FEATURE_LEVEL;
+
 const WORKER: NodeId = NodeId::new(10);
 
 const SECOND: Span = Span::from_secs(1);
@@ -27,10 +32,10 @@ const SECOND: Span = Span::from_secs(1);
 const ALMOST_WINDOW: Span = Span(RAISE_AFTER.0 - SECOND.0);
 
 impl Harness {
-    /// Three managers at level 1, whose leader has been upgraded.
+    /// Three managers at the oldest level, whose leader has been upgraded.
     fn upgraded() -> Self {
         let mut harness = Self::new();
-        harness.manager.config.feature_level = 2;
+        harness.manager.config.feature_level = NEW;
         harness
     }
 
@@ -39,7 +44,7 @@ impl Harness {
         let node = NodeId::new(id);
         let description = NodeDescription {
             hostname: format!("pi{id}"),
-            feature_level: Some(feature_level).filter(|level| *level > 1),
+            feature_level: Some(feature_level),
             ..NodeDescription::default()
         };
         self.step(Input::WorkerLeft { node });
@@ -96,10 +101,10 @@ impl Harness {
 
     fn raised() -> Self {
         let mut harness = Self::upgraded();
-        harness.reconnect_at_level(8, 2);
-        harness.reconnect_at_level(9, 2);
+        harness.reconnect_at_level(8, NEW);
+        harness.reconnect_at_level(9, NEW);
         harness.advance(RAISE_AFTER + SECOND);
-        assert_eq!(harness.levels(), [1, 2]);
+        assert_eq!(harness.levels(), [OLD, NEW]);
         harness
     }
 }
@@ -113,31 +118,31 @@ const NOW: Now = Now { mono: Time(0), wall: Wall(1) };
 #[test]
 fn level_rises_once_after_all_managers_support_it_for_the_window() {
     let mut harness = Harness::upgraded();
-    harness.reconnect_at_level(8, 2);
+    harness.reconnect_at_level(8, NEW);
     harness.advance(RAISE_AFTER + SECOND);
-    assert_eq!(harness.levels(), [1], "manager 9 has not reported a level");
-    harness.reconnect_at_level(9, 1);
+    assert_eq!(harness.levels(), [OLD], "manager 9 has not reported a level");
+    harness.reconnect_at_level(9, OLD);
     harness.advance(RAISE_AFTER + SECOND);
-    assert_eq!(harness.levels(), [1], "manager 9 runs the old release");
-    harness.reconnect_at_level(9, 2);
+    assert_eq!(harness.levels(), [OLD], "manager 9 runs the old release");
+    harness.reconnect_at_level(9, NEW);
     harness.advance(ALMOST_WINDOW);
-    harness.reconnect_at_level(8, 1);
-    harness.reconnect_at_level(8, 2);
+    harness.reconnect_at_level(8, OLD);
+    harness.reconnect_at_level(8, NEW);
     harness.advance(ALMOST_WINDOW);
-    assert_eq!(harness.levels(), [1], "a rollback restarts the window");
+    assert_eq!(harness.levels(), [OLD], "a rollback restarts the window");
     harness.advance(SECOND + SECOND);
-    assert_eq!(harness.levels(), [1, 2]);
-    assert_eq!(harness.manager.feature_level(), 2);
-    harness.reconnect_at_level(8, 1);
+    assert_eq!(harness.levels(), [OLD, NEW]);
+    assert_eq!(harness.manager.feature_level(), NEW);
+    harness.reconnect_at_level(8, OLD);
     harness.advance(RAISE_AFTER + SECOND);
-    assert_eq!(harness.levels(), [1, 2], "never lowered");
+    assert_eq!(harness.levels(), [OLD, NEW], "never lowered");
 }
 
 #[test]
 fn too_old_manager_stops_with_a_remedy() {
     let harness = Harness::raised();
     let (term, commit) = (harness.manager.raft.term(), harness.log.last().unwrap().index);
-    for supported in [1, 2] {
+    for supported in [OLD, NEW] {
         let mut outputs = Vec::new();
         let mut manager =
             Manager::new(config_at_level(8, supported), Recovered::default(), NOW).unwrap();
@@ -158,9 +163,9 @@ fn too_old_manager_stops_with_a_remedy() {
                 _ => None,
             })
             .collect();
-        let text = "the swarm is at feature level 2, but this skep supports only level 1: install \
-                    the release that the managers run";
-        assert_eq!(reasons, [text][..2 - supported as usize]);
+        let text = "the swarm is at feature level 14, but this skep supports only level 13: \
+                    install the release that the managers run";
+        assert_eq!(reasons, Vec::from_iter((supported == OLD).then_some(text)));
 
         // The same applies to a downgraded manager that starts with its existing log.
         let hard_state = HardState { term, commit, ..harness.hard_state };
@@ -168,9 +173,9 @@ fn too_old_manager_stops_with_a_remedy() {
             Recovered { hard_state, entries: harness.log.clone(), ..Recovered::default() };
         let error = Manager::new(config_at_level(LOCAL_ID, supported), recovered, NOW).err();
         match error {
-            None => assert_eq!(supported, 2),
+            None => assert_eq!(supported, NEW),
             Some(RecoverError::TooOld(error)) => {
-                assert_eq!(error, TooOld { cluster: 2, supported: 1 });
+                assert_eq!(error, TooOld { cluster: NEW, supported: OLD });
             }
             Some(other) => panic!("{other}"),
         }
@@ -191,7 +196,7 @@ fn too_old_node_cannot_become_a_manager() {
     };
     let command = add(Role::Worker, None);
     harness.step(Input::Command { request: RequestId::new(50), command });
-    harness.reconnect_at_level(10, 1);
+    harness.reconnect_at_level(10, OLD);
     harness.advance(SECOND);
     let promote = |harness: &mut Harness, request| {
         let version = harness.manager.store().node(node).unwrap().meta.version;
@@ -205,23 +210,20 @@ fn too_old_node_cannot_become_a_manager() {
     // Promotion succeeds while the node is disconnected and its level is unknown.
     harness.step(Input::WorkerLeft { node });
     assert_eq!(promote(&mut harness, 52), Role::Manager);
-    harness.reconnect_at_level(10, 1);
+    harness.reconnect_at_level(10, OLD);
     let command = add(Role::Manager, Some("10.0.0.10:2377".to_owned()));
     harness.step(Input::Command { request: RequestId::new(53), command });
     harness.advance(SECOND);
     assert!(!harness.manager.raft.members().contains(node));
-    harness.reconnect_at_level(10, 2);
+    harness.reconnect_at_level(10, NEW);
     harness.advance(SECOND);
     assert!(harness.manager.raft.members().contains(node));
 }
 
-/// Creates a service for the worker with a setting of level 2.
-fn create_level_2_service(mode: Mode) -> Command {
+/// Creates a service for the worker with a setting of the newest level.
+fn create_newer_service(mode: Mode) -> Command {
     let mut spec = fixture::spec("web", "nginx", 1);
-    let (source, propagation) = ("/srv".to_owned(), Propagation::Rprivate);
-    let bind = MountKind::Bind { source, propagation, non_recursive: false };
-    let mount = Mount { create_source: true, ..Mount::new("/data".to_owned(), false, bind) };
-    spec.task.container.mounts.push(mount);
+    spec.task.container.options.restrict_egress = true;
     spec.task.placement.constraints.push("node.role==worker".to_owned());
     spec.task.restart.condition = RestartCondition::None;
     spec.mode = mode;
@@ -231,78 +233,57 @@ fn create_level_2_service(mode: Mode) -> Command {
 #[test]
 fn a_connected_old_worker_keeps_the_rollback_window_open() {
     let mut harness = Harness::upgraded();
-    harness.reconnect_at_level(8, 2);
-    harness.reconnect_at_level(9, 2);
-    harness.add_worker(1);
+    harness.reconnect_at_level(8, NEW);
+    harness.reconnect_at_level(9, NEW);
+    harness.add_worker(OLD);
     harness.advance(RAISE_AFTER + SECOND);
-    assert_eq!(harness.levels(), [1]);
+    assert_eq!(harness.levels(), [OLD]);
     harness.step(Input::WorkerLeft { node: WORKER });
     harness.advance(RAISE_AFTER + SECOND);
-    assert_eq!(harness.levels(), [1, 2]);
+    assert_eq!(harness.levels(), [OLD, NEW]);
 }
 
 #[test]
 fn a_new_setting_is_refused_with_a_remedy_until_the_upgrade_is_finalized() {
     let mut harness = Harness::upgraded();
-    let create = || create_level_2_service(Mode::Global);
-    let cause = "this change uses a setting of feature level 2, but the swarm is at level 1";
-    harness.reconnect_at_level(8, 1);
-    harness.reconnect_at_level(9, 2);
-    harness.add_worker(1);
+    let create = || create_newer_service(Mode::Global);
+    let cause = "this change uses a setting of feature level 14, but the swarm is at level 13";
+    harness.reconnect_at_level(8, OLD);
+    harness.reconnect_at_level(9, NEW);
+    harness.add_worker(OLD);
     harness.step(Input::WorkerLeft { node: NodeId::new(9) });
     let remedy = "upgrade skep on manager pi8, reconnect or demote manager pi9";
     let finalize = "run 'skep upgrade --finalize'";
     assert_eq!(harness.execute(create()), Err(format!("{cause}: {remedy}, then {finalize}")));
     assert_eq!(
-        harness.execute(Command::FinalizeUpgrade(2)),
-        Err(format!("cannot raise the swarm to feature level 2: {remedy}"))
+        harness.execute(Command::FinalizeUpgrade(NEW)),
+        Err(format!("cannot raise the swarm to feature level 14: {remedy}"))
     );
-    harness.reconnect_at_level(8, 2);
-    harness.reconnect_at_level(9, 2);
+    harness.reconnect_at_level(8, NEW);
+    harness.reconnect_at_level(9, NEW);
     assert_eq!(harness.execute(create()), Err(format!("{cause}: {finalize}")));
-    assert!(harness.execute(Command::FinalizeUpgrade(3)).is_err());
+    assert!(harness.execute(Command::FinalizeUpgrade(NEW + 1)).is_err());
     for _ in 0..2 {
-        assert_eq!(harness.execute(Command::FinalizeUpgrade(2)), Ok(()));
+        assert_eq!(harness.execute(Command::FinalizeUpgrade(NEW)), Ok(()));
     }
-    assert_eq!(harness.levels(), [1, 2]);
+    assert_eq!(harness.levels(), [OLD, NEW]);
     assert_eq!(harness.execute(create()), Ok(()));
-}
-
-#[test]
-fn advisory_fields_enter_the_store_only_after_the_level_rises() {
-    let mut harness = Harness::upgraded();
-    let stored = |harness: &Harness, id| {
-        harness.manager.store().node(NodeId::new(id)).unwrap().feature_level()
-    };
-    harness.reconnect_at_level(8, 2);
-    harness.reconnect_at_level(9, 2);
-    let description = Box::new(NodeDescription { feature_level: Some(2), ..Default::default() });
-    let (role, address) = (Role::Worker, "10.0.0.10".to_owned());
-    harness
-        .execute(Command::AddNode { id: WORKER, description, role, address, manager: None })
-        .unwrap();
-    assert_eq!([stored(&harness, 8), stored(&harness, 10)], [1, 1], "same as on the followers");
-    let entries = harness.log.len();
-    harness.advance(SECOND);
-    assert_eq!(harness.log.len(), entries, "the leader does not rewrite the descriptions");
-    harness.execute(Command::FinalizeUpgrade(2)).unwrap();
-    assert_eq!(stored(&harness, 8), 2);
 }
 
 #[test]
 fn a_task_with_a_new_setting_waits_until_its_worker_is_upgraded() {
     for mode in [Mode::Replicated { replicas: 1 }, Mode::Global] {
         let mut harness = Harness::raised();
-        harness.add_worker(1);
-        harness.execute(create_level_2_service(mode)).unwrap();
+        harness.add_worker(OLD);
+        harness.execute(create_newer_service(mode)).unwrap();
         let Task { id, status, .. } = harness.only_task();
         assert!(
             status.err.to_string().contains("upgrade skep on pi10 to run this service"),
             "{status:?}"
         );
         assert_eq!(harness.dispatched, []);
-        assert_eq!(harness.manager.session_refusal(WORKER, 1), None);
-        harness.reconnect_at_level(10, 2);
+        assert_eq!(harness.manager.session_refusal(WORKER, OLD), None);
+        harness.reconnect_at_level(10, NEW);
         harness.advance(SECOND);
         assert_eq!(harness.dispatched, [id]);
     }
@@ -311,20 +292,20 @@ fn a_task_with_a_new_setting_waits_until_its_worker_is_upgraded() {
 #[test]
 fn a_rolled_back_worker_is_refused_only_while_it_has_an_unfinished_newer_task() {
     let mut harness = Harness::raised();
-    harness.add_worker(2);
-    harness.execute(create_level_2_service(Mode::Replicated { replicas: 1 })).unwrap();
-    assert_eq!(harness.manager.session_refusal(WORKER, 2), None);
+    harness.add_worker(NEW);
+    harness.execute(create_newer_service(Mode::Replicated { replicas: 1 })).unwrap();
+    assert_eq!(harness.manager.session_refusal(WORKER, NEW), None);
     assert_eq!(
-        harness.manager.session_refusal(WORKER, 1).unwrap(),
-        "node pi10 supports only feature level 1, but has a task of service web that needs level \
-         2: upgrade skep on that node again"
+        harness.manager.session_refusal(WORKER, OLD).unwrap(),
+        "node pi10 supports only feature level 13, but has a task of service web that needs \
+         level 14: upgrade skep on that node again"
     );
     let Task { id, status, .. } = harness.only_task();
     let statuses = vec![(id, TaskStatus { state: TaskState::Complete, ..status })];
     harness.step(Input::Report { node: WORKER, report: Report { statuses, ..Report::default() } });
     harness.advance(SECOND);
-    assert_eq!(harness.manager.session_refusal(WORKER, 1), None);
-    for (level, expected) in [(1, vec![]), (2, vec![id])] {
+    assert_eq!(harness.manager.session_refusal(WORKER, OLD), None);
+    for (level, expected) in [(OLD, vec![]), (NEW, vec![id])] {
         harness.dispatched.clear();
         harness.reconnect_at_level(10, level);
         harness.advance(SECOND);
@@ -332,58 +313,50 @@ fn a_rolled_back_worker_is_refused_only_while_it_has_an_unfinished_newer_task() 
     }
 }
 
+impl Harness {
+    /// Proposes a change that no command of this release makes.
+    fn propose_change(&mut self, change: Change) {
+        let now = Now { mono: self.now, wall: Wall(1) };
+        assert!(self.manager.write_internal(now, vec![change]));
+    }
+}
+
 #[test]
-fn secrets_need_level_3_in_the_cluster_and_on_the_worker() {
-    let mut harness = Harness::raised();
-    harness.add_worker(2);
-    let (name, labels, data) = ("s1".to_owned(), Default::default(), b"data".to_vec());
-    let payload = crate::command::Payload {
-        name,
-        annotations: skep_model::payload::Annotations { labels, ..<_>::default() },
-        data,
-        templating: false,
-        as_written: Default::default(),
-    };
-    harness.execute(Command::CreateSecret(Box::new(payload))).unwrap();
-    let secret = harness.manager.store().secret_named("s1").unwrap().id;
+fn an_older_store_rises_to_the_oldest_level_without_a_window_and_refuses_no_request() {
+    let mut harness = Harness::upgraded();
+    let cluster = harness.manager.store().cluster().unwrap().as_ref().clone();
+    let old = Cluster { feature_level: 1, ..cluster };
+    harness.propose_change(Change::Put(Object::Cluster(Box::new(old))));
+
+    // The leader handles this request before it raises the level.
     let mut spec = fixture::spec("web", "nginx", 1);
-    spec.task.placement.constraints = vec!["node.role==worker".to_owned()];
-    let plain = Some(Box::new(spec.clone().validate().unwrap()));
-    spec.task.container.secrets = vec![fixture::secret_ref(1)];
-    spec.task.container.secrets[0].id = secret;
+    spec.task.container.options.keep_unhealthy = true;
     let command = Command::CreateService { spec: Box::new(spec.validate().unwrap()) };
-    let refused = harness.execute(command.clone()).unwrap_err();
-    assert!(
-        refused.contains("setting of feature level 3, but the swarm is at level 2"),
-        "{refused}"
-    );
-    let forwarded = crate::manager::wire::ForwardedCommand {
-        request: RequestId::new(1),
-        command: command.clone(),
-    };
-    assert!(
-        crate::manager::wire::encode_command(&forwarded, 2).is_err(),
-        "an older leader would accept it"
-    );
-
-    harness.manager.config.feature_level = 3;
-    harness.reconnect_at_level(8, 3);
-    harness.reconnect_at_level(9, 3);
-    harness.execute(Command::FinalizeUpgrade(3)).unwrap();
-    harness.execute(command).unwrap();
-    let Task { id, service, status, .. } = harness.only_task();
-    assert!(status.err.to_string().contains("upgrade skep on pi10"), "{status:?}");
-    harness.reconnect_at_level(10, 3);
+    harness.step(Input::Command { request: RequestId::new(50), command });
     harness.advance(SECOND);
-    assert_eq!(harness.dispatched, [id]);
-    assert!(harness.manager.session_refusal(WORKER, 2).unwrap().contains("needs level 3"));
+    assert_eq!(harness.manager.store().services().count(), 1);
+    assert_eq!(harness.levels(), [OLD, 1, OLD]);
+}
 
-    let update = |harness: &mut Harness, spec| {
-        let version = harness.manager.store().service(service).unwrap().meta.version;
-        harness.execute(Command::UpdateService { id: service, version, spec })
-    };
-    update(&mut harness, plain).unwrap();
-    harness.execute(Command::RemoveSecret { id: secret }).unwrap();
-    let refused = update(&mut harness, None).unwrap_err();
-    assert!(refused.starts_with("cannot roll back") && refused.contains("secret not found: s1"));
+#[test]
+fn a_node_is_unsupported_until_the_log_has_its_upgrade() {
+    let mut harness = Harness::upgraded();
+    harness.add_worker(OLD);
+    harness.advance(SECOND);
+    let mut node = harness.manager.store().node(WORKER).unwrap().as_ref().clone();
+    harness.step(Input::WorkerLeft { node: WORKER });
+    for (version, level, is_unsupported) in [
+        ("", None, false),
+        ("0.1.0", None, true),
+        ("0.9.0", Some(12), true),
+        ("0.10.0", Some(13), false),
+    ] {
+        node.description.engine_version = version.to_owned();
+        node.description.feature_level = level;
+        harness.propose_change(Change::Put(Object::Node(Box::new(node.clone()))));
+        let expected = Vec::from_iter(is_unsupported.then_some("pi10"));
+        assert_eq!(harness.manager.unsupported_nodes(), expected, "{version}, not committed");
+        harness.advance(SECOND);
+        assert_eq!(harness.manager.unsupported_nodes(), expected, "{version}");
+    }
 }

@@ -11,7 +11,7 @@ use skep_model::service::sharing::Share;
 use skep_model::service::{Mode, Mount, MountKind, Propagation, RestartCondition, ServiceSpec};
 use skep_model::task::{TaskState, TaskStatus};
 use skep_model::volume::{ClaimCommand, NodeVolume};
-use skep_model::volume_copy::{ClaimedCopy, LEVEL, Stamp};
+use skep_model::volume_copy::{ClaimedCopy, Stamp};
 use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::volume_moves::Swarm;
@@ -28,7 +28,7 @@ pub(super) fn copy(name: &str, id: u64, generation: u64) -> NodeVolume {
 impl Swarm {
     /// The service `db` runs on pi1 with copy 11 of the volume `data`, which has generation 1.
     pub(super) fn with_identified_database() -> Self {
-        let mut swarm = Self::at_level(LEVEL, &[]);
+        let mut swarm = Self::new(&[]);
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.create("db", &["data"], |it| it.task.restart.condition = RestartCondition::None);
         swarm.describe(1, vec![copy("data", 11, 1)], &[]);
@@ -37,7 +37,7 @@ impl Swarm {
 
     /// The same with the volume `wal`, copy 12, and the claimed bind source `/srv`.
     pub(super) fn with_database_group() -> Self {
-        let mut swarm = Self::at_level(skep_model::standby::LEVEL, &[]);
+        let mut swarm = Self::new(&[]);
         swarm.describe(1, vec![copy("data", 11, 0), copy("wal", 12, 0)], &[]);
         swarm.create("db", &["data", "wal"], |it| with_bind(it, "/srv"));
         swarm.describe(1, vec![copy("data", 11, 1), copy("wal", 12, 1)], &[]);
@@ -251,7 +251,7 @@ fn a_move_requires_the_copy_that_it_has_made() {
 
 #[test]
 fn a_bind_source_is_claimed_like_a_volume() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     assert!(swarm.claim_bind("/srv/app/", "app", 3).unwrap_err().contains("trailing slash"));
     swarm.claim_bind("/srv/app", "app", 3).unwrap();
     assert_eq!(swarm.claimed("/srv/app", 3), None, "the node may create the path");
@@ -269,7 +269,7 @@ fn a_bind_source_is_claimed_like_a_volume() {
 
 #[test]
 fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let node = NodeId::new(2).to_string();
     swarm.create("app", &[], |it| {
         it.task.placement.constraints.push(format!("node.id=={node}"));
@@ -281,7 +281,7 @@ fn a_service_that_an_older_deploy_has_pinned_names_its_node() {
 
 #[test]
 fn a_group_is_placed_before_its_last_member_exists_and_moves_as_one() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let plan = DataPlan {
         group: vec!["aa".into(), "bb".into()],
         constraints: vec!["node.hostname!=pi1".to_owned(), "node.hostname!=pi2".to_owned()],
@@ -299,7 +299,7 @@ fn a_group_is_placed_before_its_last_member_exists_and_moves_as_one() {
 
 #[test]
 fn services_that_share_a_tmpfs_stay_together() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     for service in ["php", "web"] {
         swarm.create(service, &[], with_tmpfs);
     }
@@ -320,7 +320,7 @@ fn in_stack(spec: &mut ServiceSpec) {
 
 #[test]
 fn a_move_takes_the_volumes_of_services_that_share_only_a_tmpfs() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("db", &["data"], with_tmpfs);
     swarm.create("cache", &["keys"], with_tmpfs);
     swarm.create("s_web", &[], |it| {
@@ -338,7 +338,7 @@ fn a_move_takes_the_volumes_of_services_that_share_only_a_tmpfs() {
 
 #[test]
 fn a_move_finds_the_service_of_an_image_volume_before_its_task_has_started() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let mut spec = fixture::spec("s_db", "image", 1);
     spec.task.container.mounts.push(fixture::volume("logs", &[]));
     in_stack(&mut spec);
@@ -355,7 +355,7 @@ fn a_move_finds_the_service_of_an_image_volume_before_its_task_has_started() {
 
 #[test]
 fn the_first_task_goes_to_an_imported_image_volume() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.describe(2, vec![copy("s_db_x_data_1", 21, 0), copy("s_db_data_2", 22, 0)], &[]);
     swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
     swarm.set_state(3, NodeState::Down);
@@ -384,7 +384,7 @@ fn a_new_volume_outranks_a_removed_one_of_the_same_name() {
 
 #[test]
 fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("s_db", &[], in_stack);
     let first = swarm.0.task("s_db.1");
     assert!(first.keeps_image_volumes);
@@ -409,21 +409,8 @@ fn a_reported_image_volume_pins_a_single_replica_of_a_stack() {
 }
 
 #[test]
-fn an_image_volume_pins_its_service_before_the_upgrade_is_finalized() {
-    let mut swarm = Swarm::at_level(LEVEL - 1, &[]);
-    swarm.create("s_db", &[], in_stack);
-    let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 11, 0) };
-    swarm.describe(1, vec![volume], &[]);
-    swarm.0.step(Input::WorkerLeft { node: NodeId::new(1) });
-    swarm.set_state(1, NodeState::Down);
-    swarm.assert_waits("s_db", "volume \"s_db_data_1\" is on pi1, which is down");
-    let elsewhere = |node: NodeId| node != NodeId::new(1);
-    assert!(!swarm.0.tasks("s_db").iter().any(|task| task.node.is_some_and(elsewhere)));
-}
-
-#[test]
 fn the_replica_that_remains_of_several_keeps_its_image_volumes() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let scale = |swarm: &mut Swarm, replicas| {
         swarm.0.update_service("s_db", |it| it.mode = Mode::Replicated { replicas });
         swarm.run_workers();
@@ -440,7 +427,7 @@ fn the_replica_that_remains_of_several_keeps_its_image_volumes() {
 
 #[test]
 fn a_single_replica_returns_to_the_slot_of_its_image_volume() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let scale = |swarm: &mut Swarm, replicas| {
         swarm.0.update_service("s_db", |it| it.mode = Mode::Replicated { replicas });
         swarm.run_workers();
@@ -463,8 +450,7 @@ fn a_single_replica_returns_to_the_slot_of_its_image_volume() {
 
 #[test]
 fn a_move_takes_the_volumes_in_the_group_label() {
-    let mut swarm = Swarm::at_level(LEVEL, &["aa", "bb"]);
-
+    let mut swarm = Swarm::new(&["aa", "bb"]);
     swarm.create("a", &["aa"], |it| it.deployment.data.group = vec!["aa".into(), "bb".into()]);
     swarm.start("aa", 2).unwrap();
     assert_eq!(swarm.current().volumes, ["aa", "bb"]);
@@ -494,7 +480,7 @@ fn a_move_that_is_aborted_around_its_switch_raises_the_source_copy() {
 fn an_image_volume_makes_an_update_stop_first() {
     use skep_model::service::{UpdateConfig, UpdateOrder};
     use skep_model::task::TaskState;
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("s_db", &[], in_stack);
     let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 11, 0) };
     swarm.describe(1, vec![volume], &[]);
@@ -508,7 +494,7 @@ fn an_image_volume_makes_an_update_stop_first() {
 
 #[test]
 fn a_volume_is_not_an_import_once_the_service_has_started() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("s_db", &[], in_stack);
     swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
     swarm.set_availability(1, Availability::Drain);
@@ -517,7 +503,7 @@ fn a_volume_is_not_an_import_once_the_service_has_started() {
 
 #[test]
 fn a_volume_that_another_service_mounts_is_not_an_import() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.describe(3, vec![copy("s_db_data_1", 33, 0)], &[]);
     swarm.create("other", &["s_db_data_1"], |it| it.mode = Mode::Replicated { replicas: 0 });
     swarm.create("s_db", &[], in_stack);
@@ -526,7 +512,7 @@ fn a_volume_that_another_service_mounts_is_not_an_import() {
 
 #[test]
 fn a_new_task_mounts_a_reported_image_volume_without_a_claim() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     let volume = NodeVolume { image_path: "/data".to_owned(), ..copy("s_db_data_1", 33, 0) };
     swarm.describe(3, vec![volume], &[]);
     swarm.set_state(3, NodeState::Down);
@@ -536,7 +522,7 @@ fn a_new_task_mounts_a_reported_image_volume_without_a_claim() {
 
 #[test]
 fn a_tmpfs_task_keeps_running_if_the_node_of_its_group_is_paused() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("web", &[], with_tmpfs);
     swarm.describe(3, vec![copy("data", 33, 0)], &[]);
     swarm.set_availability(3, Availability::Pause);
@@ -547,7 +533,7 @@ fn a_tmpfs_task_keeps_running_if_the_node_of_its_group_is_paused() {
 
 #[test]
 fn a_task_follows_its_group_when_that_node_accepts_tasks_again() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.describe(3, vec![copy("data", 33, 0)], &[]);
     swarm.create("db", &["data"], with_tmpfs);
     let update_pi3 = |swarm: &mut Swarm, spec| {
@@ -572,7 +558,7 @@ fn a_task_follows_its_group_when_that_node_accepts_tasks_again() {
 
 #[test]
 fn the_first_task_goes_to_the_newest_unclaimed_copy() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.describe(1, vec![copy("data", 11, 1)], &[]);
     swarm.describe(3, vec![copy("data", 33, 2)], &[]);
     swarm.create("db", &["data"], |_| {});
@@ -581,7 +567,7 @@ fn the_first_task_goes_to_the_newest_unclaimed_copy() {
 
 #[test]
 fn a_task_that_exits_before_its_first_report_has_used_its_bind_source() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.claim_bind("/srv/out", "job", 3).unwrap();
     let mut spec = fixture::spec("job", "image", 1);
     spec.mode = Mode::ReplicatedJob { max_concurrent: 1, total: 1 };

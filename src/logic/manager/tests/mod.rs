@@ -52,6 +52,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::encoding::wire::HardState;
 use skep_base::id::{ClusterId, NodeId, RequestId, TaskId};
 use skep_base::time::{Now, Span, Time, Wall};
@@ -91,7 +92,7 @@ fn description() -> NodeDescription {
 }
 
 fn manager(log: &[Entry], hard_state: HardState, now: Now) -> Manager {
-    manager_at_level(1, log, hard_state, now)
+    manager_at_level(OLDEST_LEVEL, log, hard_state, now)
 }
 
 fn manager_at_level(feature_level: u32, log: &[Entry], hard_state: HardState, now: Now) -> Manager {
@@ -133,7 +134,7 @@ impl Harness {
         harness.step(Input::WorkerJoined {
             node: NODE,
             description: description(),
-            feature_level: 1,
+            feature_level: OLDEST_LEVEL,
         });
         harness.text.clear();
         harness
@@ -333,7 +334,11 @@ impl Harness {
             ("restart", _) => {
                 self.manager = manager(&self.log, self.hard_state, self.wall());
                 let description = description();
-                self.step(Input::WorkerJoined { node: NODE, description, feature_level: 1 });
+                self.step(Input::WorkerJoined {
+                    node: NODE,
+                    description,
+                    feature_level: OLDEST_LEVEL,
+                });
             }
             ("deadline", _) => {
                 let left = self.manager.deadline().map(|at| at.since(self.now).0 / 1_000);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::volume_move::{LEVEL, MoveCommand, Phase};
+use skep_model::volume_move::{MoveCommand, Phase};
 
 use self::Event::{Change, Copied, Done, Lost, Refused, Wait};
 use super::volume_moves::Swarm;
@@ -151,7 +151,7 @@ fn a_move_runs_its_operations_in_order_and_leaves_no_timer() {
         (Done, "advance; publish a"),
         (Done, "publish b"),
         (Done, "advance"),
-        (Change(|it| it.swarm.connect(2, &["a", "b"], LEVEL)), "remove a"),
+        (Change(|it| it.swarm.connect(2, &["a", "b"])), "remove a"),
         (Refused, "remove b"),
         (Done, "node pi2: no"),
     ]);
@@ -243,7 +243,7 @@ fn the_job_limit_does_not_delay_a_stopped_service() {
         swarm.start(volume, 2).unwrap();
         swarm.advance_to(Phase::Published);
     }
-    swarm.connect(2, &["a", "b", "c", "d", "e"], LEVEL);
+    swarm.connect(2, &["a", "b", "c", "d", "e"]);
     swarm.start("f", 2).unwrap();
     swarm.advance_to(Phase::Stopping);
     Leader::new(swarm).check(&[

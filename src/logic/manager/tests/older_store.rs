@@ -5,7 +5,7 @@ use skep_base::encoding::wire::HardState;
 use skep_base::id::NodeId;
 use skep_model::cluster::Fence;
 use skep_model::node::NodeState;
-use skep_model::volume_copy::{LEVEL, Stamp};
+use skep_model::volume_copy::Stamp;
 use skep_model::volume_move::Phase;
 use skep_raft::io::Entry;
 
@@ -136,7 +136,7 @@ fn a_service_that_was_started_since_keeps_running_and_a_stop_keeps_its_hold() {
 
 #[test]
 fn a_stateless_task_that_has_ended_is_replaced() {
-    let mut swarm = Swarm::at_level(LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.create("web", &[], |_| {});
     let (image, old) = (swarm.0.image(), swarm.0.task("web.1"));
     swarm.execute(Command::RemoveService { id: old.service }).unwrap();

@@ -6,7 +6,7 @@ use skep_model::data_name::DataName;
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::Mode;
 use skep_model::standby::{
-    Copied, Freshness, Goal, LEVEL, NodeAction, Phase, Settings, Standby, StandbyCommand, Summary,
+    Copied, Freshness, Goal, NodeAction, Phase, Settings, Standby, StandbyCommand, Summary,
 };
 use skep_model::task::TaskState;
 use skep_model::volume::ClaimCommand;
@@ -22,7 +22,7 @@ use crate::volume_moves::io::Failure;
 impl Swarm {
     /// The service `db` runs on pi1 with the volume `data`, which has a current standby on pi2.
     pub(super) fn with_standby(failover_after: Option<Span>) -> Self {
-        let mut swarm = Self::at_level(LEVEL, &[]);
+        let mut swarm = Self::new(&[]);
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.create("db", &["data"], |_| {});
         swarm.add_standby("data", 2, failover_after).unwrap();

@@ -3,7 +3,7 @@
 use skep_base::id::{NodeId, RequestId};
 use skep_model::node::NodeState;
 use skep_model::standby::{
-    DESTINATION_LEVEL, FailureKind, Freshness, Goal, NodeAction, Observed, Phase, StandbyCommand,
+    FailureKind, Freshness, Goal, NodeAction, Observed, Phase, StandbyCommand,
 };
 use skep_model::volume_copy::Stamp;
 
@@ -20,7 +20,7 @@ const PUBLISH: Action = Action::OnStandby(NodeAction::PublishWithHistory);
 
 /// `db` runs on pi1 with the volume `data`, which has a new standby on pi2.
 fn new_standby() -> Swarm {
-    let mut swarm = Swarm::at_level(DESTINATION_LEVEL, &[]);
+    let mut swarm = Swarm::new(&[]);
     swarm.describe(1, vec![copy("data", 11, 0)], &[]);
     swarm.create("db", &["data"], |_| {});
     swarm.describe(1, vec![copy("data", 11, 1)], &[]);
@@ -59,8 +59,7 @@ fn a_copy_is_current_only_while_its_destination_passes_the_check() {
 
 #[test]
 fn the_first_copy_waits_until_the_holder_can_store_that_it_has_a_standby() {
-    let (mut swarm, coordinator) =
-        (Swarm::at_level(DESTINATION_LEVEL, &[]), &mut Coordinator::default());
+    let (mut swarm, coordinator) = (Swarm::new(&[]), &mut Coordinator::default());
     swarm.describe(1, vec![copy("data", 11, 0)], &[]);
     let mut spec = fixture::spec("db", "image", 1);
     spec.task.container.mounts.push(fixture::volume("data", &[]));

@@ -1,11 +1,12 @@
 //! Tests of the leases that standbys give to tasks, and of how long a takeover waits for them.
 
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::NodeId;
 use skep_base::time::{Span, Time};
-use skep_model::lease::{EXTENDED_LEVEL, Lease};
+use skep_model::lease::Lease;
 use skep_model::node::{Availability, NodeState};
 use skep_model::service::{OnDisconnect, ServiceSpec};
-use skep_model::standby::{Freshness, Goal, LEVEL, Phase};
+use skep_model::standby::{Freshness, Goal, Phase};
 use skep_model::task::TaskState;
 
 use super::local_data::copy;
@@ -17,8 +18,8 @@ use crate::standby::Coordinator;
 
 impl Swarm {
     /// Like [`Swarm::with_standby`], with this failover delay in seconds and this service spec.
-    fn with_lease(level: u32, delay: u64, change: impl Fn(&mut ServiceSpec)) -> Self {
-        let mut swarm = Self::at_level(level, &[]);
+    fn with_lease(delay: u64, change: impl Fn(&mut ServiceSpec)) -> Self {
+        let mut swarm = Self::new(&[]);
         swarm.describe(1, vec![copy("data", 11, 0)], &[]);
         swarm.describe(2, Vec::new(), &[]);
         swarm.create("db", &["data"], change);
@@ -62,7 +63,7 @@ impl Swarm {
     fn restart_leader(&mut self) {
         let harness = &mut self.0;
         harness.manager =
-            manager_at_level(EXTENDED_LEVEL, &harness.log, harness.hard_state, harness.wall());
+            manager_at_level(OLDEST_LEVEL, &harness.log, harness.hard_state, harness.wall());
         harness.advance(1);
         self.describe(2, Vec::new(), &[]);
         self.set_state(1, NodeState::Down);
@@ -75,7 +76,7 @@ fn with_grace(seconds: u64) -> impl Fn(&mut ServiceSpec) {
 
 #[test]
 fn a_task_is_replaced_only_when_its_lease_changes() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, with_grace(20));
+    let mut swarm = Swarm::with_lease(120, with_grace(20));
     for (delay, stop_after, is_replaced) in [
         (Some(120), Some(100), false),
         (Some(300), Some(280), true),
@@ -93,7 +94,7 @@ fn a_task_is_replaced_only_when_its_lease_changes() {
 
 #[test]
 fn the_shortest_delay_of_several_standbys_decides() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, with_grace(20));
+    let mut swarm = Swarm::with_lease(120, with_grace(20));
     swarm.add_standby("data", 3, Some(Span::from_secs(60))).unwrap();
     assert_eq!(swarm.stop_after(), Some(40));
 }
@@ -101,42 +102,26 @@ fn the_shortest_delay_of_several_standbys_decides() {
 #[test]
 fn a_standby_does_not_extend_the_lease_of_on_disconnect_stop() {
     let stops = |spec: &mut ServiceSpec| spec.task.on_disconnect = OnDisconnect::Stop;
-    assert_eq!(Swarm::with_lease(EXTENDED_LEVEL, 120, stops).stop_after(), Some(3));
-}
-
-#[test]
-fn a_lease_is_short_while_an_older_release_may_lead_or_run_the_task() {
-    let mut swarm = Swarm::with_lease(LEVEL, 120, |_| {});
-    assert_eq!(swarm.stop_after(), Some(3));
-    swarm.0.manager.config.feature_level = EXTENDED_LEVEL;
-    swarm.execute(Command::FinalizeUpgrade(EXTENDED_LEVEL)).unwrap();
-    assert_eq!(swarm.stop_after(), Some(110));
-    swarm.connect(2, &[], EXTENDED_LEVEL - 1);
-    assert_eq!(swarm.stop_after(), Some(3));
-    swarm.describe(2, Vec::new(), &[]);
-    assert_eq!(swarm.stop_after(), Some(110));
+    assert_eq!(Swarm::with_lease(120, stops).stop_after(), Some(3));
 }
 
 #[test]
 fn the_first_task_of_a_deploy_gets_the_lease_of_its_future_standby() {
     let extended = Lease::Extended { stop_after: Span::from_secs(110), grace: Span::from_secs(10) };
-    for (level_of_pi3, first_lease) in [(EXTENDED_LEVEL, Some(extended)), (LEVEL - 1, None)] {
-        let mut swarm = Swarm::at_level(EXTENDED_LEVEL, &[]);
-        swarm.describe(7, Vec::new(), &[]);
-        swarm.describe(1, vec![copy("data", 11, 0)], &[]);
-        swarm.connect(3, &[], level_of_pi3);
-        swarm.create("db", &["data"], |spec| {
-            spec.deployment.failover_after = Some(Span::from_secs(120));
-        });
-        let first = swarm.0.task("db.1");
-        assert_eq!(first.lease(), first_lease);
-        swarm.set_delay(Some(120));
-        assert_eq!(swarm.stop_after(), Some(110));
-        assert_eq!(swarm.0.task("db.1").id == first.id, first_lease.is_some());
-        // The standby overrides the label.
-        swarm.set_delay(None);
-        assert_eq!(swarm.stop_after(), None);
-    }
+    let mut swarm = Swarm::new(&[]);
+    swarm.describe(7, Vec::new(), &[]);
+    swarm.describe(1, vec![copy("data", 11, 0)], &[]);
+    swarm.create("db", &["data"], |spec| {
+        spec.deployment.failover_after = Some(Span::from_secs(120));
+    });
+    let first = swarm.0.task("db.1");
+    assert_eq!(first.lease(), Some(extended));
+    swarm.set_delay(Some(120));
+    assert_eq!(swarm.stop_after(), Some(110));
+    assert_eq!(swarm.0.task("db.1").id, first.id);
+    // The standby overrides the deployment.
+    swarm.set_delay(None);
+    assert_eq!(swarm.stop_after(), None);
 }
 
 /// pi1 has been cut off for 31 s when each case begins, and its task is dead after 124.4 s. A new
@@ -168,7 +153,7 @@ fn a_promotion_waits_for_the_lease_that_the_holder_has() {
         ("a new leader", Swarm::restart_leader, 125),
     ];
     for (name, change, expected) in cases {
-        let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, with_grace(60));
+        let mut swarm = Swarm::with_lease(120, with_grace(60));
         swarm.set_state(1, NodeState::Down);
         change(&mut swarm);
         swarm.begin(Goal::Promotion).unwrap();
@@ -178,7 +163,7 @@ fn a_promotion_waits_for_the_lease_that_the_holder_has() {
 
 #[test]
 fn the_leader_refuses_to_switch_the_claims_during_the_lease() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, |_| {});
+    let mut swarm = Swarm::with_lease(120, |_| {});
     swarm.set_state(1, NodeState::Down);
     swarm.begin(Goal::Promotion).unwrap();
     swarm.0.advance(93);
@@ -191,7 +176,7 @@ fn the_leader_refuses_to_switch_the_claims_during_the_lease() {
 #[test]
 fn a_failover_waits_for_a_grace_period_that_is_longer_than_the_delay() {
     for (grace, expected) in [(10, 30), (60, 48)] {
-        let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 30, with_grace(grace));
+        let mut swarm = Swarm::with_lease(30, with_grace(grace));
         swarm.set_state(1, NodeState::Down);
         assert_eq!(swarm.seconds_until_takeover(), expected, "{grace}");
     }
@@ -199,7 +184,7 @@ fn a_failover_waits_for_a_grace_period_that_is_longer_than_the_delay() {
 
 #[test]
 fn a_failover_waits_for_a_late_node() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 30, |_| {});
+    let mut swarm = Swarm::with_lease(30, |_| {});
     swarm.set_state(1, NodeState::Unknown);
     swarm.coordinate(&mut Coordinator::default(), 60, None);
     assert_eq!(swarm.standby().phase, Phase::Copying);
@@ -210,7 +195,7 @@ fn a_failover_waits_for_a_late_node() {
 #[test]
 fn a_promotion_or_a_drain_ends_the_wait_for_a_late_holder() {
     for is_drain in [false, true] {
-        let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 30, |_| {});
+        let mut swarm = Swarm::with_lease(30, |_| {});
         swarm.0.step(Input::NodeLate { node: NodeId::new(1), until: Time(u64::MAX / 2) });
         swarm.set_state(1, NodeState::Down);
         if is_drain {
@@ -226,7 +211,7 @@ fn a_promotion_or_a_drain_ends_the_wait_for_a_late_holder() {
 
 #[test]
 fn a_successor_does_not_wait_for_the_lease_again_after_a_takeover() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, |_| {});
+    let mut swarm = Swarm::with_lease(120, |_| {});
     swarm.restart_leader();
     swarm.seconds_until_takeover();
     swarm.coordinate(&mut Coordinator::default(), 45, None);
@@ -235,7 +220,7 @@ fn a_successor_does_not_wait_for_the_lease_again_after_a_takeover() {
 
 #[test]
 fn the_task_of_a_removed_service_on_a_removed_node_is_deleted_after_its_lease() {
-    let mut swarm = Swarm::with_lease(EXTENDED_LEVEL, 120, |_| {});
+    let mut swarm = Swarm::with_lease(120, |_| {});
     swarm.remove_holder();
     swarm.remove_database();
     for (seconds, tasks) in [(123, 1), (1, 0)] {

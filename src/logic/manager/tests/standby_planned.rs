@@ -2,9 +2,7 @@
 
 use skep_base::id::NodeId;
 use skep_model::node::NodeState;
-use skep_model::standby::{
-    ERROR_KIND_LEVEL, FailureKind, Freshness, Goal, NodeAction, Phase, StandbyCommand,
-};
+use skep_model::standby::{FailureKind, Freshness, Goal, NodeAction, Phase, StandbyCommand};
 use skep_model::volume_copy::Stamp;
 
 use super::local_data::copy;
@@ -117,8 +115,6 @@ fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round()
         (2, Other, text, false),
     ] {
         let mut leader = Leader::verifying();
-        leader.swarm.0.manager.config.feature_level = ERROR_KIND_LEVEL;
-        leader.swarm.execute(Command::FinalizeUpgrade(ERROR_KIND_LEVEL)).unwrap();
         leader.end(Some(Failure::Refused(NodeId::new(node), kind, text.into())));
         if !aborts {
             assert_eq!(leader.finish(None), Action::OnHolder(NodeAction::CheckDisk));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;
@@ -14,7 +15,7 @@ use skep_model::status::Condition;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::NodeVolume;
 use skep_model::volume_copy::Mismatch;
-use skep_model::volume_move::{HISTORY_MAX, LEVEL, MoveCommand, Phase, VolumeMove};
+use skep_model::volume_move::{HISTORY_MAX, MoveCommand, Phase, VolumeMove};
 
 use super::Harness;
 use crate::command::Command;
@@ -29,14 +30,12 @@ pub(super) struct Swarm(pub Harness);
 impl Swarm {
     /// The volumes exist on pi1.
     pub(super) fn new(volumes: &[&str]) -> Self {
-        Self::at_level(LEVEL, volumes)
+        Self::at_level(OLDEST_LEVEL, volumes)
     }
 
     pub(super) fn at_level(level: u32, volumes: &[&str]) -> Self {
         let mut swarm = Self(Harness::new());
         swarm.0.manager.config.feature_level = level;
-        let refused = swarm.start("data", 2).unwrap_err();
-        assert!(refused.contains("run 'skep upgrade --finalize'"), "{refused}");
         swarm.execute(Command::FinalizeUpgrade(level)).unwrap();
         swarm.set_availability(7, Availability::Pause);
         for id in 1..=3 {
@@ -46,9 +45,9 @@ impl Swarm {
                 .execute(Command::AddNode { id, description, role, address, manager: None })
                 .unwrap();
         }
-        swarm.connect(1, volumes, level);
-        swarm.connect(2, &[], level);
-        swarm.connect(3, &[], level);
+        swarm.connect(1, volumes);
+        swarm.connect(2, &[]);
+        swarm.connect(3, &[]);
         swarm
     }
 
@@ -59,13 +58,13 @@ impl Swarm {
         swarm
     }
 
-    pub(super) fn connect(&mut self, id: u128, volumes: &[&str], feature_level: u32) {
+    pub(super) fn connect(&mut self, id: u128, volumes: &[&str]) {
         let volumes = volumes.iter().map(|name| NodeVolume {
             name: (*name).into(),
             local: true,
             ..<_>::default()
         });
-        self.open_session(id, volumes.collect(), &[], feature_level);
+        self.open_session(id, volumes.collect(), &[], self.0.manager.config.feature_level);
     }
 
     /// A worker of this release reports its copies, and the IDs of those that the user removed.
@@ -250,7 +249,7 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
     assert_eq!(swarm.placement("db"), "pi2", "the restart policy does not apply");
     assert!(swarm.cancel().unwrap_err().contains("already in use on pi2"));
     assert_eq!(swarm.step(), Step::Retry("pi2 does not report the volume".into()));
-    swarm.connect(2, &["data"], LEVEL);
+    swarm.connect(2, &["data"]);
     swarm.advance_to(Phase::Completed);
 
     // The volume can return, although pi1 still reports its released copy.
@@ -267,7 +266,7 @@ fn the_history_keeps_a_move_while_its_source_has_the_old_copy() {
     let mut swarm = Swarm::with_database();
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    swarm.connect(2, &["data"], LEVEL);
+    swarm.connect(2, &["data"]);
     let id = swarm.current().id;
     let abort = MoveCommand::Abort { id, phase: Phase::Published, error: "read-only".into() };
     swarm.execute(Command::MoveVolume(abort)).unwrap();
@@ -282,7 +281,7 @@ fn the_history_keeps_a_move_while_its_source_has_the_old_copy() {
         swarm.0.manager.store().volume_moves()[0].id
     };
     assert_eq!(oldest_after_failed_moves(&mut swarm, HISTORY_MAX + 2), id);
-    swarm.connect(1, &[], LEVEL);
+    swarm.connect(1, &[]);
     assert_ne!(oldest_after_failed_moves(&mut swarm, 1), id);
 }
 
@@ -402,7 +401,7 @@ fn a_committed_move_keeps_the_verified_copy_if_the_source_is_lost() {
     swarm.0.step(Input::NodeShutDown { node: NodeId::new(2) });
     assert_eq!(swarm.step(), Step::Wait("pi2 is not connected".into()));
     assert!(swarm.cancel().unwrap_err().contains("pi2 may have the only copy"));
-    swarm.connect(2, &[], LEVEL);
+    swarm.connect(2, &[]);
     swarm.advance_to(Phase::Published);
     assert_eq!(swarm.placement("db"), "pi2");
 }
@@ -412,7 +411,7 @@ fn a_committed_move_keeps_the_verified_copy_if_the_source_volume_was_removed() {
     let mut swarm = Swarm::with_database();
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Committed);
-    swarm.connect(1, &[], LEVEL);
+    swarm.connect(1, &[]);
     swarm.0.step(Input::NodeShutDown { node: NodeId::new(2) });
     assert_eq!(swarm.step(), Step::Wait("pi2 is not connected".into()));
     assert!(swarm.cancel().unwrap_err().contains("pi2 may have the only copy"));
@@ -501,9 +500,8 @@ fn volumes_that_tasks_mount_together_move_together() {
 #[test]
 fn a_move_is_refused_or_aborted_if_the_tasks_could_not_follow() {
     type Prepare = fn(&mut Swarm);
-    let cases: [(Prepare, &str); 7] = [
+    let cases: [(Prepare, &str); 6] = [
         (|it| it.set_availability(2, Availability::Drain), "pi2 accepts no tasks"),
-        (|it| it.connect(2, &[], 4), "pi2 runs an older release"),
         (|it| it.0.step(Input::NodeShutDown { node: NodeId::new(2) }), "pi2 is not connected"),
         (|it| it.0.run("update db image=next"), "the update of service db is not complete"),
         (
@@ -540,7 +538,7 @@ fn a_move_is_refused_or_aborted_if_the_tasks_could_not_follow() {
         assert!(refused.contains(reason), "{refused}");
     }
     let mut swarm = Swarm::new(&["data", "twice"]);
-    swarm.connect(3, &["twice"], LEVEL);
+    swarm.connect(3, &["twice"]);
     for (volume, to, reason) in [
         ("typo", 2, "no node has a current copy"),
         ("data", 1, "it is already on pi1"),

@@ -6,6 +6,7 @@ use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
 use skep_model::volume_copy::Stamp;
+use skep_model::volume_move::ERROR_BYTES_MAX;
 use skep_model::volume_move::{
     EPOCH_SHIFT, HISTORY_MAX, MOVES_MAX, MoveCommand, Phase, SERVICES_MAX, VolumeMove,
 };
@@ -126,7 +127,7 @@ pub(crate) fn check_start(
     group.names.iter().try_for_each(|name| check_unlocked(data, name))?;
     group.check_updates(data)?;
     let to = to.map_or_else(|| plan::choose_target(data, group, from), Ok)?;
-    plan::check_target(data, group, from, to).map(|()| to)
+    plan::check_target(data, group, to).map(|()| to)
 }
 
 fn check_unlocked(data: &Catalog<'_>, volume: &DataName) -> Result<(), Problem> {
@@ -178,7 +179,7 @@ fn check_plan(tx: &Transaction<'_>, current: &VolumeMove) -> Result<(), Problem>
     if current.phase == Phase::Copying {
         group.check_updates(data)?;
     }
-    plan::check_target(data, &group, from, current.to)
+    plan::check_target(data, &group, current.to)
 }
 
 /// Gives up the current phase. Until `Published` no task has started on the target, so the source
@@ -188,7 +189,7 @@ fn abort(
     mut current: VolumeMove,
     error: Problem,
 ) -> Result<(), CommandError> {
-    let error = tx.data.stored_error(error);
+    let error = error.truncated(ERROR_BYTES_MAX);
     if current.phase == Phase::Committed && is_only_on_target(tx, &current) {
         tx.set_move(current.id, Some(VolumeMove { phase: Phase::Published, ..current }));
         return Ok(());

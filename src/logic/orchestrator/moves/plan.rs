@@ -18,8 +18,6 @@ use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::{Mount, Service};
 use skep_model::task::Task;
-use skep_model::volume_copy::BIND_LEVEL;
-use skep_model::volume_move::LEVEL;
 
 use crate::data::{
     Catalog, Group, is_finished_run, mounted_names, named_mounts, sample_task, uses_copy,
@@ -141,20 +139,11 @@ fn check_follows(
 pub(super) fn check_target(
     catalog: &Catalog<'_>,
     group: &Group<'_>,
-    from: NodeId,
     to: NodeId,
 ) -> Result<(), Problem> {
     check_node(catalog, to)?;
     for name in &group.names {
         standby::check_move(catalog, name, to)?;
-        if name.is_bind() && !catalog.has_level(BIND_LEVEL, &[from, to]) {
-            let problem = Problem::new(format!(
-                "moving {name:?} needs feature level {BIND_LEVEL} on both nodes"
-            ))
-            .about(name);
-            let relocation = catalog.relocation(name, from, Some(to));
-            return Err(relocation.mention(problem, "upgrade them, or "));
-        }
         if let Some(task) = task_mounting(catalog, to, name) {
             let (service, host) = (&task.service_name, catalog.node_name(to));
             return Err(Problem::new(format!(
@@ -188,8 +177,7 @@ pub(super) fn choose_target(
     candidates.sort_by_cached_key(|node| count_tasks_and_moves(catalog, *node));
     let mut rejections = Vec::new();
     for node in candidates {
-        match check_no_copy(catalog, group, node)
-            .and_then(|()| check_target(catalog, group, from, node))
+        match check_no_copy(catalog, group, node).and_then(|()| check_target(catalog, group, node))
         {
             Ok(()) => return Ok(node),
             Err(reason) => rejections.push(reason),
@@ -227,10 +215,7 @@ pub(super) fn check_node(catalog: &Catalog<'_>, id: NodeId) -> Result<(), Proble
         catalog.store.node(id).ok_or_else(|| format!("node {id} was removed from the swarm"))?;
     let host = node.display_name();
     match catalog.node_state(id) {
-        NodeState::Ready if node.feature_level() >= LEVEL => Ok(()),
-        NodeState::Ready => {
-            Err(format!("{host} runs an older release: upgrade skep on that node").into())
-        }
+        NodeState::Ready => Ok(()),
         _ => Err(Problem::new(format!("{host} is not connected"))
             .mention("try again when", "skep node ls")
             .advise(" shows it Ready")),

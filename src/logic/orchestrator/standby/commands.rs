@@ -5,13 +5,13 @@ use skep_model::data_name::DataName;
 use skep_model::lease::Lease;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
-use skep_model::project_record::LEVEL as PROJECT_LEVEL;
 use skep_model::standby::{
-    FailureKind, Freshness, Goal, Observed, PROMOTION_KIND_LEVEL, Phase, PromotionKind,
-    STANDBYS_MAX, START_ALONE_LEVEL, Settings, Standby, StandbyCommand,
+    FailureKind, Freshness, Goal, Observed, Phase, PromotionKind, STANDBYS_MAX, Settings, Standby,
+    StandbyCommand,
 };
 use skep_model::standby_history::{self, History, HistoryEvent, HistoryPolicy};
 use skep_model::volume_move::EPOCH_SHIFT;
+use skep_model::volume_move::ERROR_BYTES_MAX;
 
 use crate::command::CommandError;
 use crate::data::Group;
@@ -72,12 +72,6 @@ fn add(
     wanted: Vec<DataName>,
 ) -> Result<(), Problem> {
     settings.check()?;
-    if !wanted.is_empty() && !tx.data.has_level(PROJECT_LEVEL, &[]) {
-        return Err(explain_level("that", PROJECT_LEVEL));
-    }
-    if settings.start_alone_after.is_some() && !tx.data.has_level(START_ALONE_LEVEL, &[]) {
-        return Err(explain_level("--start-alone-after", START_ALONE_LEVEL));
-    }
     let (mut lost, mut existing): (Vec<_>, Vec<_>) = tx
         .data
         .standbys()
@@ -224,9 +218,6 @@ fn promote_damaged(
     record: Standby,
     policy: HistoryPolicy,
 ) -> Result<(), Problem> {
-    if !tx.data.has_level(PROMOTION_KIND_LEVEL, &[record.node]) {
-        return Err(explain_level("--allow-damaged", PROMOTION_KIND_LEVEL));
-    }
     let record = Standby { promotion: PromotionKind::Damaged, error: Problem::default(), ..record };
     match record.phase {
         Phase::Stopping(Goal::Promotion) | Phase::Publishing => put(tx, record),
@@ -262,9 +253,7 @@ fn begin(
     let can_keep_history = matches!(goal, Goal::Promotion | Goal::Failover)
         && tx.data.has_level(standby_history::LEVEL, &[record.node]);
     record.history.policy = if can_keep_history { policy } else { HistoryPolicy::Discard };
-    if goal == Goal::Switchover
-        && tx.data.has_level(PROMOTION_KIND_LEVEL, &[record.node, record.copied.holder])
-    {
+    if goal == Goal::Switchover {
         return enter(
             tx,
             Standby { promotion: PromotionKind::Planned, ..record },
@@ -386,7 +375,7 @@ fn record_history_event(
         HistoryEvent::Delivered => history.kept.iter_mut().for_each(|it| it.is_obsolete = true),
         HistoryEvent::Lost(reason) if record.phase.blocks_tasks() => {
             history.policy = HistoryPolicy::Discard;
-            history.loss = tx.data.stored_error(reason);
+            history.loss = reason.truncated(ERROR_BYTES_MAX);
             // Keeping the history is the last operation of that phase.
             if matches!(record.phase, Phase::Stopping(_)) {
                 return advance(tx, record);
@@ -396,7 +385,7 @@ fn record_history_event(
             // A new standby may have inherited the history since the delivery began.
             if let Some(kept) = &mut history.kept {
                 kept.is_obsolete = true;
-                history.loss = tx.data.stored_error(reason);
+                history.loss = reason.truncated(ERROR_BYTES_MAX);
             }
         }
     }
@@ -467,8 +456,10 @@ fn abort(
     kind: FailureKind,
     error: Problem,
 ) -> Result<(), Problem> {
-    let error = tx.data.stored_error(error);
-    record.error_kind = tx.data.has_level(kind.level(), &[]).then_some(kind);
+    let error = error.truncated(ERROR_BYTES_MAX);
+    let is_storable =
+        kind != FailureKind::History || tx.data.has_level(standby_history::LEVEL, &[]);
+    record.error_kind = is_storable.then_some(kind);
     if rollback::is_possible(&tx.data, &record) && check_ready(tx, record.copied.holder).is_ok() {
         return roll_back(tx, Standby { error, ..record });
     }
@@ -488,11 +479,6 @@ fn abort(
         }
         _ => enter(tx, Standby { error, ..record }, Phase::Copying),
     }
-}
-
-/// The refusal of a feature that the cluster's level does not have.
-fn explain_level(feature: &str, level: u32) -> Problem {
-    Problem::new(format!("{feature} needs feature level {level}")).run("see", "skep help upgrading")
 }
 
 fn check_ready(tx: &Transaction<'_>, node: NodeId) -> Result<(), Problem> {

@@ -181,7 +181,7 @@ fn claim_bind(
         if is_in_use(tx, path, old) {
             return Err(in_use_error(path, old));
         }
-        // The CLI of 0.7.0 asks for this if another node has content at the path.
+        // Only the user may give up the data of a lost node, with `volume release`.
         if tx.data.is_gone(old.node) && record.copies.contains_key(&old.node) {
             let problem =
                 Problem::new(format!("{} is on {}", path.describe(), old.node_name)).about(path);

@@ -9,7 +9,6 @@ use skep_model::node::Node;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::{Claim, RESOURCE_KIND};
-use skep_model::volume_copy::{BIND_LEVEL, LEVEL};
 use skep_model::volume_move::Phase;
 
 use super::local_data;
@@ -65,7 +64,7 @@ pub(super) fn require_used_bind(tx: &mut Transaction<'_>, ids: &[TaskId], name: 
         let service = tx.data.service(&claim.service);
         service.map_or(record.is_written, |it| writes_data_to(&it.spec.task, name))
     };
-    let is_written = tx.data.has_level(BIND_LEVEL, &[]) && record.claims.iter().any(writes);
+    let is_written = record.claims.iter().any(writes);
     record.set_written(is_written);
     *tx.data.edit(name) = record;
 }
@@ -90,9 +89,6 @@ pub(crate) fn update_records(tx: &mut Transaction<'_>, described: &[NodeId]) -> 
 
 /// Follows what the claimed nodes report.
 pub(super) fn update_record(tx: &mut Transaction<'_>, name: &DataName) {
-    if !tx.data.has_level(LEVEL, &[]) {
-        return;
-    }
     let (mut record, moving) = (tx.data.record(name), tx.data.move_of(name));
     // A remote volume looks local, and is claimed, while its options are lost. Placement ignores
     // such a claim afterwards, so it must not stop tasks either.

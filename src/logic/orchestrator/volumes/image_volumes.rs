@@ -7,7 +7,6 @@ use skep_base::id::TaskId;
 use skep_model::data_name::DataName;
 use skep_model::service::{Mount, MountKind};
 use skep_model::task::Task;
-use skep_model::volume_copy::LEVEL;
 
 use crate::data::image_volumes::{add_mount, keeps_image_volumes};
 use crate::orchestrator::transaction::Transaction;
@@ -29,9 +28,7 @@ pub(super) fn record_path(tx: &mut Transaction<'_>, volume: &DataName, task: &Ta
         it.keeps_image_path()
             && matches!(&it.kind, MountKind::Volume { name, .. } if name == volume.as_str())
     };
-    if let Some(mount) = task.spec.container.mounts.iter().find(is_volume)
-        && tx.data.has_level(LEVEL, &[])
-    {
+    if let Some(mount) = task.spec.container.mounts.iter().find(is_volume) {
         tx.data.edit(volume).observe_image_path(&mount.target);
     }
 }

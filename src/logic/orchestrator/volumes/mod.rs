@@ -8,8 +8,7 @@
 //! service no longer refers to the volume and the user has removed it, or the volume is not local.
 //!
 //! A claim is provisional until its task starts, so a node that rejects the task does not keep the
-//! service. Claims are store resources, which the first release also reads, so they take effect
-//! before an upgrade is finalized. Nodes also report their named volumes, which locates volumes
+//! service. Claims are store resources. Nodes also report their named volumes, which locates volumes
 //! that have no claim.
 //!
 //! [`identity`] ties claims to one copy, [`image_volumes`] adds the paths that images declare, and
@@ -93,7 +92,9 @@ pub(super) fn node_after_move(tx: &Transaction<'_>, task: &Task, node: NodeId) -
 }
 
 fn local_data(tx: &Transaction<'_>, task: &Task) -> Vec<LocalData> {
-    tx.service_of(task).map(|service| tx.data.data_of(&service.spec, task)).unwrap_or_default()
+    tx.service_of(task)
+        .map(|service| crate::data::local_data(&service.spec, task))
+        .unwrap_or_default()
 }
 
 /// The names of the local data that the task claims.
@@ -170,12 +171,8 @@ fn sync_claim_with_tasks(tx: &mut Transaction<'_>, key: SlotKey, ids: &[TaskId],
     let reachable =
         writers.iter().filter(|it| !tx.is_lost(it) && !it.node.is_some_and(is_released));
     let first = reachable.max_by_key(|task| task.status.state);
-    // During the rollback window the older release may have moved the task, with its data since.
-    let may_be_stale = tx.is_in_rollback_window();
-    let is_current =
-        |claim: &Claim| !may_be_stale || writers.iter().any(|task| task.node == Some(claim.node));
     if let Some(first) = first
-        && !own_claim(&tx.data, name, first).is_some_and(|claim| is_current(&claim))
+        && own_claim(&tx.data, name, first).is_none()
     {
         put_claim(tx, name, first);
     }

@@ -19,7 +19,7 @@ use skep_model::service::{Service, ServiceSpec};
 use skep_model::status::{Condition, Hold};
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::Claim;
-use skep_model::volume_copy::{LEVEL, Mismatch, Stamp};
+use skep_model::volume_copy::{Mismatch, Stamp};
 
 use super::{Merge, claimed_data};
 use crate::restore::volume_object;
@@ -136,7 +136,7 @@ impl Merge {
             }
             // A held service is not reconciled, so nothing else would record the copy.
             let is_usable = stamp.id != 0 && self.is_usable(node, mismatch(node, task, &name));
-            if self.level >= LEVEL && is_usable && !record.copies.contains_key(&node.id) {
+            if is_usable && !record.copies.contains_key(&node.id) {
                 record.issue_generation(node.id, stamp);
             }
             self.put_volume(&name, &record);
@@ -174,10 +174,7 @@ impl Merge {
             }
             let generation = record.generation.max(stamp.generation);
             let unused_id = task.id.0.0.wrapping_add(index);
-            if self.level >= LEVEL
-                && record.is_claimed_on(node.id)
-                && !record.copies.contains_key(&node.id)
-            {
+            if record.is_claimed_on(node.id) && !record.copies.contains_key(&node.id) {
                 // A missing bind source keeps its stamp.
                 if name.is_bind() && stamp.generation == 0 && mismatch != Some(Mismatch::Outdated) {
                     record.require_path(node.id);

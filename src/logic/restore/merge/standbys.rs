@@ -9,13 +9,12 @@ use skep_model::node::{Node, NodeDescription};
 use skep_model::object::Object;
 use skep_model::problem::Problem;
 use skep_model::standby::{
-    Copied, Freshness, LEVEL, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
+    Copied, Freshness, Phase, RESOURCE_KIND, ReportedCopy, STANDBYS_MAX, Standby,
 };
 use skep_model::standby_history::{self, History};
 use skep_model::status::Hold;
 use skep_model::task::Task;
 use skep_model::volume::{self, NODE_VOLUMES_MAX, NodeVolume};
-use skep_model::volume_copy::BIND_LEVEL;
 use skep_model::volume_move::{EPOCH_SHIFT, GROUP_MAX};
 
 use super::Merge;
@@ -25,9 +24,6 @@ use crate::restore::resource_object;
 
 impl Merge {
     pub(super) fn add_standbys(&mut self, node: NodeId, copies: &[ReportedCopy]) {
-        if self.level < LEVEL {
-            return;
-        }
         for copy in copies.iter().take(STANDBYS_MAX).filter(|it| it.data.len() <= GROUP_MAX) {
             let Some(record) = self.lost_record(node, copy) else { continue };
             let holder = record.copied.holder;
@@ -109,7 +105,7 @@ impl Merge {
         let mut holder = Node::clone(&known);
         for (name, stamp) in &copy.data {
             let is_valid = if name.is_bind() {
-                self.level >= BIND_LEVEL && name.as_str().len() <= 4_096
+                name.as_str().len() <= 4_096
             } else {
                 name.as_str().len() < 256
             };

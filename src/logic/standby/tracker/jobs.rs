@@ -11,9 +11,9 @@ use skep_model::standby::{
 use skep_model::volume_move::EPOCH_SHIFT;
 
 use super::{Tracker, absence};
+use crate::standby::Context;
 use crate::standby::health::RECHECK_INTERVAL;
 use crate::standby::io::Action;
-use crate::standby::{Context, destination};
 
 /// How long `Stopping` waits for the tasks before it aborts.
 const STOP_TIMEOUT: Span = Span::from_secs(600);
@@ -94,7 +94,7 @@ impl Tracker {
             job = self.rounds.next_job(&self.record, &self.plan, cx);
         }
         if job.iter().any(|action| matches!(action, Action::Round(_))) {
-            job.extend(self.destination_check(cx));
+            job.push(Action::OnStandby(NodeAction::CheckDestination));
             if !self.rounds.at_shutdown.is_pending() {
                 job.extend(self.images.after_round(cx.now.mono));
             }
@@ -106,10 +106,8 @@ impl Tracker {
             return job;
         }
         let interval = self.record.settings.interval;
-        if let Some(check) = self.destination_check(cx)
-            && self.destination.take_recheck(interval, self.waiting.is_some(), cx)
-        {
-            job.push(check);
+        if self.destination.take_recheck(interval, self.waiting.is_some(), cx) {
+            job.push(Action::OnStandby(NodeAction::CheckDestination));
         } else if self.fetches_images() {
             job.extend(self.images.between_rounds(cx));
         }
@@ -135,12 +133,6 @@ impl Tracker {
     pub(super) fn awaited_service(&self) -> Option<&String> {
         let is_first_copy = self.record.copied.freshness == Freshness::Incomplete;
         self.plan.starting.as_ref().filter(|_| is_first_copy)
-    }
-
-    /// `None` if the standby's node runs a release without the check.
-    pub(super) fn destination_check(&self, cx: &Context<'_>) -> Option<Action> {
-        destination::is_supported(self.record.node, cx)
-            .then_some(Action::OnStandby(NodeAction::CheckDestination))
     }
 
     /// The job of `Stopping`: a last round if the holder can send one, and the checks of the copy.
@@ -177,7 +169,7 @@ impl Tracker {
         } else {
             job.push(Action::OnStandby(NodeAction::CheckCopy));
             // After the last round, the check sees what the services wrote as they stopped.
-            job.extend(self.destination_check(cx));
+            job.push(Action::OnStandby(NodeAction::CheckDestination));
             job.extend(self.keep_history());
         }
         job

@@ -21,7 +21,7 @@ use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby, StandbyComman
 
 use self::history::KeptProgress;
 use super::Context;
-use super::destination::{self, Destination};
+use super::destination::Destination;
 use super::health::Health;
 use super::images::Images;
 use super::io::{Action, Operation, Output};
@@ -206,14 +206,12 @@ impl Tracker {
 
     /// Stores a change of the copy's state. If there is none, begins a failover that is due.
     fn supervise(&mut self, cx: &mut Context<'_>) {
-        let Standby { id, step, node, .. } = self.record;
+        let Standby { id, step, .. } = self.record;
         let failed_since = self.health.failed_since();
         let is_waiting = self.waiting.is_some();
         let mut copied = self.rounds.copied(&self.record, &self.plan, failed_since, is_waiting, cx);
         let recorded = self.record.copied.freshness;
-        if destination::is_supported(node, cx) {
-            copied.freshness = self.destination.limit(copied.freshness, recorded);
-        }
+        copied.freshness = self.destination.limit(copied.freshness, recorded);
         // A user who waits for the first copy also waits for the images, unless a fetch is slow.
         if recorded == Freshness::Incomplete && self.job.iter().any(Operation::is_prefetch) {
             copied.freshness = recorded;

@@ -18,10 +18,9 @@ impl Tracker {
             return Vec::new();
         }
         let round = self.rounds.begin(&self.record, &self.plan.wanted, Reason::Interval, cx);
-        let comparison = [Action::OnStandby(NodeAction::RequireComparison), round];
         // The first check saves the user a long comparison. The second has the copy's present size.
-        let check = self.destination_check(cx);
-        check.clone().into_iter().chain(comparison).chain(check).collect()
+        let check = Action::OnStandby(NodeAction::CheckDestination);
+        vec![check.clone(), Action::OnStandby(NodeAction::RequireComparison), round, check]
     }
 
     /// The job of `Reversing`. It waits for the old holder without a time limit, because only that

@@ -1,5 +1,6 @@
 //! How the worker keeps a stopped writer from restarting after a power cut.
 
+use skep_base::encoding::schema;
 use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
@@ -38,9 +39,9 @@ fn assignments(task: &Task, claims: Claims) -> Input {
     })
 }
 
-/// The host compares each record with the one on its disk, which has no advisory fields.
+/// The host compares each record with the one on its disk, and writes it again if they differ.
 #[test]
-fn a_task_record_has_only_the_text_of_its_error() {
+fn the_status_of_a_task_record_reads_back_unchanged() {
     let mut task = fixture::task(1, 1);
     (task.desired, task.status.state) = (TaskState::Running, TaskState::Preparing);
     task.status.err = Mismatch::Missing.explain(&"data".into(), "pi1");

@@ -168,8 +168,7 @@ calls! {
         origin: CallOrigin::User,
     }
     /// A worker asks a manager which of its unused volumes services refer to. The manager responds
-    /// after a linearizable read. Without a response, `volume prune` removes nothing. Since feature
-    /// level 2.
+    /// after a linearizable read. Without a response, `volume prune` removes nothing.
     Volumes {
         number: 18,
         access: Access::Member,
@@ -178,8 +177,7 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
-    /// A worker under disk pressure asks a manager which of its images the cluster needs. Releases
-    /// before 0.5.0 refuse the call.
+    /// A worker under disk pressure asks a manager which of its images the cluster needs.
     ImageUses {
         number: 24,
         access: Access::Member,
@@ -189,7 +187,7 @@ calls! {
         origin: CallOrigin::User,
     }
     /// A manager asks whether tasks run a stale image, because a tag without a digest can refer to
-    /// a different image on each node. Nodes below feature level 2 refuse the call.
+    /// a different image on each node.
     Images {
         number: 19,
         access: Access::Manager,
@@ -199,7 +197,7 @@ calls! {
         origin: CallOrigin::User,
     }
     /// A manager asks who uses an address on a node's subnet, to validate a floating IP or to find
-    /// its holder. Releases before 0.6.0 refuse the call.
+    /// its holder.
     ProbeAddress {
         number: 34,
         access: Access::Manager,
@@ -208,7 +206,7 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::User,
     }
-    /// The leader of a restored cluster reads a node's tasks. Releases before 0.5.0 refuse the call.
+    /// The leader of a restored cluster reads a node's tasks.
     LocalState {
         number: 30,
         access: Access::Manager,
@@ -218,7 +216,7 @@ calls! {
         origin: CallOrigin::Daemon,
     }
     /// An outbound-only worker connects to the leader of a restored cluster, which then reads its
-    /// tasks as in [`Call::LocalState`]. Releases before 0.6.0 refuse this call and the next.
+    /// tasks as in [`Call::LocalState`].
     OfferLocalState {
         number: 37,
         access: Access::Member,
@@ -236,8 +234,7 @@ calls! {
         exchange: Exchange::Single,
         origin: CallOrigin::Daemon,
     }
-    /// A node that shuts down has the leader copy its last writes to the standbys. Releases up to
-    /// 0.7.0 refuse the call.
+    /// A node that shuts down has the leader copy its last writes to the standbys.
     LastRounds {
         number: 41,
         access: Access::Member,
@@ -247,7 +244,7 @@ calls! {
         origin: CallOrigin::Daemon,
     }
     /// A manager forwards an API request. The HTTP bytes travel as the data of an exec session, and
-    /// `Exited` ends the stream. Releases before 0.4.0 refuse the call.
+    /// `Exited` ends the stream.
     Api {
         number: 20,
         access: Access::Manager,
@@ -257,7 +254,6 @@ calls! {
         origin: CallOrigin::User,
     }
     /// A manager lists a node's images, lets another node read one, or has the node fetch one.
-    /// Releases before 0.5.0 refuse this call and the next two.
     Inventory {
         number: 21,
         access: Access::Manager,

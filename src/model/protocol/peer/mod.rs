@@ -17,8 +17,8 @@ mod logs;
 mod message;
 
 use serde::{Deserialize, Serialize};
-use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::encoding::schema::{Advisory, BASE_LEVEL};
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL, OLDEST_RELEASE};
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::time::Wall;
 
@@ -37,11 +37,18 @@ use crate::security::validity::ExpiryStatus;
 
 /// The newest protocol version of this release. Each feature level adds one, so the handshake
 /// gives both nodes the highest level that they share.
-#[expect(clippy::cast_possible_truncation, reason = "a frame header has one byte for the level")]
-pub const PROTOCOL_NEWEST: u16 = PROTOCOL_OLDEST + (FEATURE_LEVEL - BASE_LEVEL) as u16;
+pub const PROTOCOL_NEWEST: u16 = protocol_version(FEATURE_LEVEL);
+
+/// The oldest protocol version that this release accepts.
+pub const PROTOCOL_OLDEST: u16 = protocol_version(OLDEST_LEVEL);
 
 /// The protocol version of feature level 1.
-pub const PROTOCOL_OLDEST: u16 = 3;
+const PROTOCOL_BASE: u16 = 3;
+
+#[expect(clippy::cast_possible_truncation, reason = "a frame header has one byte for the level")]
+const fn protocol_version(level: u32) -> u16 {
+    PROTOCOL_BASE + (level - BASE_LEVEL) as u16
+}
 
 /// Maximum number of managers sent to a node; more would not be useful.
 pub const MANAGERS_MAX: usize = 64;
@@ -103,8 +110,12 @@ impl Hello {
     /// # Errors
     /// Fails if they have no version in common.
     pub fn negotiate(&self) -> Result<Welcome, Refusal> {
+        if self.newest < PROTOCOL_OLDEST {
+            // The caller would describe `Refusal::Version` in its own words, which name no release.
+            return Err(Refusal::Other(explain_unsupported("this node", "the other node")));
+        }
         let version = self.newest.min(PROTOCOL_NEWEST);
-        if version < self.oldest.max(PROTOCOL_OLDEST) {
+        if version < self.oldest {
             return Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });
         }
         Ok(Welcome { version })
@@ -122,7 +133,7 @@ impl Welcome {
     /// The highest feature level that both nodes support.
     #[must_use]
     pub fn level(self) -> u32 {
-        BASE_LEVEL + u32::from(self.version.min(PROTOCOL_NEWEST).saturating_sub(PROTOCOL_OLDEST))
+        BASE_LEVEL + u32::from(self.version.min(PROTOCOL_NEWEST).saturating_sub(PROTOCOL_BASE))
     }
 }
 
@@ -151,10 +162,7 @@ pub struct ManagerAddress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// No common protocol version.
-    #[error(
-        "the other node supports protocol versions {oldest} to {newest}, this node \
-         {PROTOCOL_OLDEST} to {PROTOCOL_NEWEST} (upgrade the older of the two)"
-    )]
+    #[error("{}", explain_versions(*oldest, *newest))]
     Version {
         /// The oldest version that the responder supports.
         oldest: u16,
@@ -194,6 +202,24 @@ pub enum Refusal {
     /// Anything else.
     #[error("{0}")]
     Other(String),
+}
+
+/// Describes a responder that supports none of this release's protocol versions.
+fn explain_versions(oldest: u16, newest: u16) -> String {
+    if newest < PROTOCOL_OLDEST {
+        return explain_unsupported("the other node", "this node");
+    }
+    format!(
+        "the other node supports protocol versions {oldest} to {newest}, this node \
+         {PROTOCOL_OLDEST} to {PROTOCOL_NEWEST} (upgrade the older of the two)"
+    )
+}
+
+fn explain_unsupported(older: &str, newer: &str) -> String {
+    format!(
+        "{older} runs a release before skep {OLDEST_RELEASE}, with which {newer} cannot share a \
+         swarm: upgrade {older} to {OLDEST_RELEASE} first (see 'skep help upgrading')"
+    )
 }
 
 /// A join request from a node without a certificate. The secret determines its role.

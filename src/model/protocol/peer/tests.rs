@@ -388,13 +388,26 @@ fn newest_common_version_is_negotiated() {
     let hello = |oldest, newest| Hello { oldest, newest, call: 1 }.negotiate();
     let oldest = Welcome { version: PROTOCOL_OLDEST };
     assert_eq!(hello(1, PROTOCOL_OLDEST), Ok(oldest));
-    let levels = [3, 4, u16::MAX].map(|newest| hello(3, newest).unwrap().level());
-    assert_eq!(levels, [1, 2, FEATURE_LEVEL]);
+    let levels = [15, 16, u16::MAX].map(|newest| hello(3, newest).unwrap().level());
+    assert_eq!(levels, [13, 14, FEATURE_LEVEL]);
     assert_eq!(hello(0, u16::MAX), Ok(Welcome { version: PROTOCOL_NEWEST }));
     let none = Err(Refusal::Version { oldest: PROTOCOL_OLDEST, newest: PROTOCOL_NEWEST });
     assert_eq!(hello(PROTOCOL_NEWEST + 1, u16::MAX), none);
-    assert_eq!(hello(0, PROTOCOL_OLDEST - 1), none);
-    assert_eq!(hello(2, 1), none);
+    assert_eq!(hello(PROTOCOL_NEWEST, PROTOCOL_OLDEST), none);
+}
+
+/// Release 0.9.0 supports the protocol versions 3 to 14.
+#[test]
+fn both_sides_learn_that_a_release_before_0_10_is_refused() {
+    let Err(Refusal::Other(for_old_caller)) = Hello { oldest: 3, newest: 14, call: 1 }.negotiate()
+    else {
+        panic!("the old caller must get a text that it prints unchanged");
+    };
+    assert!(for_old_caller.contains("upgrade this node to 0.10.0 first"), "{for_old_caller}");
+
+    assert_eq!(Hello::new(Call::Session).oldest, 15, "an old responder must refuse");
+    let for_new_caller = Refusal::Version { oldest: 3, newest: 14 }.to_string();
+    assert!(for_new_caller.contains("upgrade the other node to 0.10.0 first"), "{for_new_caller}");
 }
 
 #[test]

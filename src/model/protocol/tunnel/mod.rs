@@ -16,8 +16,6 @@
 //! with a code that every version understands.
 //!
 //! A UDP stream carries datagrams in both directions, each after its length (u16, little endian).
-//! Before 0.6.0, the caller drops empty datagrams, and the callee ignores the port of
-//! [`Open::client`].
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};

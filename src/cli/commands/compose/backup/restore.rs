@@ -64,7 +64,8 @@ pub(in crate::commands::compose) fn run(
     }
     let directory = std::env::current_dir().map_err(failed(Path::new(".")))?;
     let client = ctx.client.clone();
-    ProjectClient::new(&client, "", &[]).supported()?;
+    // The restore needs a manager with a quorum, and must fail before it writes any file.
+    client.get_text("/swarm")?;
     let (backup, manifest) = BackupFolder::open(&args.folder)?;
     if directory.starts_with(&backup.path) {
         return Err(plain(

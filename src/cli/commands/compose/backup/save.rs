@@ -231,7 +231,7 @@ impl Plan {
             services: cluster::list(&ctx.client, "/services", name)?,
             keys: Vec::new(),
         };
-        let record = project.client(&ctx.client).supported()?;
+        let record = project.client(&ctx.client);
         // A refusal must not keep the services stopped.
         stop::start_after_interruption(&project, &mut ctx.for_progress())?;
         let mut state = record.state()?;

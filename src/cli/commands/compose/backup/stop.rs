@@ -8,10 +8,8 @@ use std::collections::BTreeSet;
 use skep_model::engine::project::ProjectChange;
 use skep_model::engine::service::Service;
 use skep_model::problem::Problem;
-use skep_model::project_record::HISTORY_LEVEL;
 
 use crate::attach::signals;
-use crate::client::data::feature_level;
 use crate::commands::compose::lifecycle;
 use crate::context::Context;
 use crate::deploy::apply::stop;
@@ -72,12 +70,6 @@ pub(super) fn while_stopped(
     let running = tasks.iter().filter(|task| task.verdict.has_process());
     let remedy = Problem::default().advise("repeat the backup without --stop");
     check_can_restart(&ctx.client, running.map(|task| task.node_id.as_str()), remedy)?;
-    if feature_level(&ctx.client)? < HISTORY_LEVEL {
-        ctx.print_error(&format!(
-            "WARNING: below feature level {HISTORY_LEVEL}, a power cut during this backup leaves the \
-             services stopped: see 'skep help upgrading'"
-        ))?;
-    }
     let record = project.client(&ctx.client);
     let mut names = BTreeSet::from_iter(active.iter().map(|service| service.spec.name.clone()));
     names.extend(record.state()?.stopped_by_backup);

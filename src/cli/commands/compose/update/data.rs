@@ -36,9 +36,8 @@ pub(super) fn written(
     let answers = plan::data::fetch(client, &plans, &<_>::default())?.services;
     let data =
         specs.iter().zip(answers).map(|(it, plan)| Some((it.name.clone(), plan.written_data?)));
-    data.collect::<Option<_>>().ok_or_else(|| {
-        plain("the manager runs an older release: upgrade it, or update with its own skep")
-    })
+    data.collect::<Option<_>>()
+        .ok_or_else(|| plain("the manager did not report the data of the services"))
 }
 
 /// Data that one of the services can change, and that no standby copies or excludes.

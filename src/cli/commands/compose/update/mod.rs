@@ -29,13 +29,11 @@ mod updater;
 use skep_model::engine::service::Service;
 use skep_model::kind::ServiceKind;
 use skep_model::problem::{Problem, argument};
-use skep_model::update_labels::LEVEL;
 
 use self::change::Change;
 use self::plan::UpdatePlan;
 use self::updater::Updater;
 use crate::args::compose::Update;
-use crate::client::data::feature_level;
 use crate::client::standbys;
 use crate::context::Context;
 use crate::deploy::cluster::removed_services;
@@ -60,12 +58,6 @@ pub(super) fn run(args: &Update, project: &Deployed, ctx: &mut Context) -> Resul
     repaired::finish(args, &mut before, &mut ctx.for_progress())?;
     check_not_down(args, &project.name, &before.services, ctx)?;
     check_request(args, &project.name, &before.services)?;
-    if feature_level(&ctx.client)? < LEVEL {
-        return Err(plain(
-            Problem::new("the cluster still supports an older release")
-                .run("see", "skep help upgrading"),
-        ));
-    }
     if undo_interrupted(args, &project.name, &before, ctx)? {
         before = fetch(&project.name, ctx)?;
     }

@@ -143,7 +143,7 @@ impl World {
             digest: (*it).into(),
             modified: it.parse().unwrap(),
             changed: it.parse().unwrap(),
-            ..<_>::default()
+            entries: [(String::new(), (*it).to_owned())].into(),
         });
         let (has_content, is_network) = (kind == "content" || version.is_some(), kind == "network");
         let status = DataStatus {

@@ -122,14 +122,8 @@ fn binds_are_claimed_where_their_data_is() {
 }
 
 #[test]
-fn pins_remain_only_below_the_level_of_claims_and_for_global_services() {
+fn pins_remain_only_for_global_services() {
     for (file, facts, pins) in [
-        ("a ./x v, b v, c w", "level 6", "here here -"),
-        ("a ./x", "level 6, runs n2 a ./x pin:n2", "n2"),
-        ("a /s, b /t", "level 6, content /s n3", "n3 -"),
-        ("a v, b v w", "level 6", "- -"),
-        ("a v, b w, c v w", "level 6, claim w n3 b", "n3 n3 n3"),
-        ("a v, b w, c v w", "level 6, runs n2 a v pin:n2", "n2 n2 n2"),
         ("a ./x, b v", "runs n2 a ./x pin:n2, runs n2 b v pin:n2", "- -"),
         ("a ./x global, b ./y global", "runs n2 a ./x global pin:n2", "n2 -"),
     ] {
@@ -138,10 +132,6 @@ fn pins_remain_only_below_the_level_of_claims_and_for_global_services() {
         assert_eq!(
             outcome.plan.services.iter().map(|it| pin(&it.pin)).collect::<Vec<_>>().join(" "),
             pins,
-            "{file} with {facts}"
-        );
-        assert!(
-            outcome.plan.claims.is_empty() || !facts.contains("level 6"),
             "{file} with {facts}"
         );
     }
@@ -177,7 +167,6 @@ fn changes_that_endanger_data_are_refused() {
         ("a ./x v", "claim v n2 a, content /p/x here", "E first run 'skep volume move v here'"),
         ("b ./x v job once", "claim v n2 a", "E first run 'skep volume move v here'"),
         ("a /s v", "claim v n2 a, empty /s here", "W /s on this node stays empty"),
-        ("a /s only:n3", "level 10, claim /s n2 a, content /s n2", "E copy the files to n3"),
         ("a v, b w, c v w", "claim v n2 a, claim w n3 b", "E run 'skep volume move v n3'"),
         ("a v only:n3", "runs n2 a v, claim v n2 a", "E exclude: run 'skep volume move v n3'"),
         ("b v only:n3", "runs n2 a v, claim v n2 a, copy v n3, prune", "E volume \"v\" is on n2"),
@@ -362,7 +351,7 @@ fn a_renamed_stack_does_not_start_a_second_writer() {
         ("a v arg:worker", volume, "W already writes to volume"),
         ("a /s", &format!("{bind}, image a-other_data_1 n2 a-other"), "E already writes to bind"),
         ("a nfs", "runs n2 a-other nfs, copy nfs n2", "E already writes to volume"),
-        ("a ./s", "level 6, runs here a-other ./s pin:here", "E already writes to bind"),
+        ("a ./s", "runs here a-other ./s pin:here", "E already writes to bind"),
         ("a v scheduled", "runs n2 a-other v scheduled, claim v n2 a-other", "E already writes"),
         ("a v shared", volume, "E already writes to volume"),
         ("a v", &format!("{volume}, runs n2 a v replicas:0"), "E already writes to volume"),
@@ -496,14 +485,12 @@ fn compose_starts_new_services_where_the_user_expects_them() {
         ("a host only:n2, b host replicas:2, c /s shared", "", "n2 - n2"),
         ("a ./x", "drained here", "n2"),
         ("a host, b v", "runs n2 a host, runs n3 b v", "- -"),
-        ("a host, b v", "level 10", "- -"),
         // The node that another manager has chosen may not have reported the image's volume yet.
         ("a image:/d", "runs n2 a prefers:n2", "n2"),
         // Single replicas without data follow, if they are new and fit.
         ("a v, b, c replicas:2, d stick", "claim v n2 a", "- n2 - -"),
         ("a, b", "", "- -"),
         ("a v, b", "runs n2 a v, claim v n2 a, runs n3 b", "- -"),
-        ("a v, b", "claim v n2 a, level 11", "- -"),
     ] {
         let outcome = deploy(&format!("{} compose", file.replace(", ", " compose, ")), facts);
         let ids = outcome.plan.services.iter().map(|it| &it.data.preferred_node);

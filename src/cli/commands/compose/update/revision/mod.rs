@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use skep_model::engine::service::Service;
 use skep_model::label;
 use skep_model::problem::{Problem, argument};
-use skep_model::revision::{LEVEL, Revisions};
+use skep_model::revision::Revisions;
 
 use self::action::{Action, Journal, Situation, Verdict};
 use self::claim::{Claim, Owner};
@@ -37,7 +37,6 @@ use self::steps::{Outcome, Steps};
 use super::{data, fetch, fetch_from_manager, is_unfinished, monitor};
 use crate::args::compose::Update;
 use crate::attach::signals::INTERRUPTED;
-use crate::client::data::feature_level;
 use crate::context::Context;
 use crate::deploy::load::LoadOptions;
 use crate::error::{CliError, plain, report};
@@ -63,10 +62,8 @@ pub(crate) fn apply_folder(
 ) -> Result<(), CliError> {
     check_flags(args, &files)?;
     let folder = Folder::read(directory, files, &ctx.client)?;
-    if feature_level(&ctx.client).map_err(|error| explain_site(error, &ctx.client))? < LEVEL {
-        let problem = Problem::new(format!("--from needs feature level {LEVEL}"));
-        return Err(plain(problem.run("see", "skep help upgrading")));
-    }
+    // A node that is still waiting for its site gets an explanation.
+    ctx.client.get_text("/swarm").map_err(|error| explain_site(error, &ctx.client))?;
     let _lock = lock(&folder.stack.name, ctx)?;
     let run = Run::new(args, &folder.stack.name, Some(&folder), ctx)?;
     report(refusal::withdraw_misnamed(&ctx.client, &folder, &run.steps.claim.node, args.retry));

@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use skep_base::text_file;
 use skep_model::engine::diagnosis::Membership;
 use skep_model::engine::project::ProjectNotice;
-use skep_model::revision::{LEVEL, Refusal, Revisions};
+use skep_model::revision::{Refusal, Revisions};
 
 use super::folder::Folder;
 use crate::client::Client;
-use crate::client::data::feature_level;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, report};
 
@@ -30,7 +29,8 @@ pub(super) fn record_invalid(
     let from_variable = texts.iter().find_map(|text| scan_name(text, "COMPOSE_PROJECT_NAME="));
     let name =
         name_option.or(from_variable).or_else(|| named.find_map(|text| scan_name(text, "name:")));
-    if !feature_level(client).is_ok_and(|level| level >= LEVEL) {
+    // Only a manager with a quorum can record the refusal.
+    if client.get_text("/swarm").is_err() {
         return Ok(());
     }
     let found = match (name, number) {
