@@ -30,6 +30,7 @@ const LOGIC_LAYERS: &[&str] = &[
     "volume_moves",
     "dispatcher",
     "manager",
+    "txn",
     "restore",
     "project",
     "worker",

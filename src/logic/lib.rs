@@ -11,7 +11,8 @@
 //! | [`node`] | connects the others, and starts and stops the manager |
 //! | [`standby`], [`security`], [`worker_session`] | the leader's standby coordinator; admission and key rotation; a node's end of its session |
 //! | [`volume_moves`], [`dispatcher`] | the leader's move coordinator, and its end of the sessions |
-//! | [`manager`] | the Raft log, and the commands that change the store |
+//! | [`manager`] | the Raft log, the write pipeline and the commands for services |
+//! | `txn` | the transactions of the other commands |
 //! | [`restore`], [`project`] | cluster restore and takeover; the state of a Compose project |
 //! | [`orchestrator`], [`worker`], [`volume_usage`] | the tasks that should exist; a node's tasks; problems with volumes |
 //! | [`data`], [`images`], [`trust`] | where data is and may be; which node fetches an image; the cluster's CAs |
@@ -51,6 +52,7 @@ pub mod store;
 mod task_status;
 pub mod template;
 pub mod trust;
+mod txn;
 pub mod view;
 pub mod volume_moves;
 pub mod volume_record;

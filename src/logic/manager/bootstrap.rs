@@ -14,6 +14,7 @@ use super::io::{Input, Output};
 use super::{Leadership, Manager};
 use crate::allocator::{self, subnets};
 use crate::command::CommandError;
+use crate::txn::Txn;
 
 /// Default number of terminal tasks retained per slot.
 const TASK_HISTORY_LIMIT: i64 = 5;
@@ -144,7 +145,7 @@ impl Manager {
             managers,
             ..old.as_ref().clone()
         };
-        self.put(request, Precondition::Version(id, version), Object::Cluster(Box::new(cluster)))
+        self.submit(request, Txn::update(Object::Cluster(Box::new(cluster)), version))
     }
 
     fn new_network(&mut self, name: &str, subnet: Subnet, ingress: bool) -> Network {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use skep_base::id::{NodeId, RequestId, ServiceId};
+use skep_base::rng::Rng;
 use skep_base::time::Now;
 use skep_model::engine::project;
 use skep_model::entry::{Change, Precondition};
@@ -18,17 +19,19 @@ use skep_model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateS
 use skep_model::spec_check::ValidSpec;
 
 use super::io::Output;
-use super::nodes::NewNode;
+
 use super::spec_rules::{check_change, check_expressions};
 use super::write::{STATE_BYTES_MAX, reply, spec_bytes};
-use super::{Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
+use super::{LeaderState, Leadership, Manager, QUEUED_COMMANDS_MAX, credentials};
 use crate::allocator;
 use crate::command::Command;
 use crate::command::CommandError;
 use crate::command::Reply;
-use crate::orchestrator::{history_limit, job_status};
+use crate::orchestrator::{Transaction, history_limit, job_status};
 use crate::scheduler::TASKS_PER_NODE_MAX;
 use crate::store::Store;
+use crate::txn::nodes::NewNode;
+use crate::txn::{Txn, networks, nodes, payloads, resources, volumes};
 use crate::view::View;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
@@ -48,6 +51,13 @@ fn keep_spec_before_revision(service: &mut Service, next: &ServiceSpec) {
     if is_marked(next) && !is_marked(&service.spec) {
         let previous = ServiceSpec { stopped: false, ..service.spec.clone() };
         service.previous_spec = Some(Box::new(previous));
+    }
+}
+
+impl LeaderState {
+    /// The orchestrator's view of the planned store.
+    pub(super) fn transaction<'a>(&'a self, rng: &'a mut Rng, now: Now) -> Transaction<'a> {
+        Transaction::new(&self.planned, &self.nodes, rng, now)
     }
 }
 
@@ -115,51 +125,88 @@ impl Manager {
         out: &mut Vec<Output>,
     ) -> CommandOutcome {
         self.check_formed(&command)?;
-        match command {
-            Command::CreateService { spec } => self.create_service(request, *spec),
+        let (leader, rng, now) = (&self.leader, &mut self.rng, request.now);
+        let store = &leader.planned;
+        let txn = match command {
+            Command::CreateService { spec } => return self.create_service(request, *spec),
             Command::UpdateService { id, version, spec } => {
-                self.update_service(request, id, version, spec.map(|spec| *spec))
+                return self.update_service(request, id, version, spec.map(|spec| *spec));
             }
-            Command::RemoveService { id } => self.remove_service(request, id),
+            Command::RemoveService { id } => return self.remove_service(request, id),
+            Command::Replica(command) => return self.change_replica(request, command),
+            Command::UpdateCluster { version, spec } => {
+                return self.update_cluster(request, version, *spec);
+            }
+            Command::Transfer { to } => return self.transfer_leadership(now, to, out),
+            Command::FinalizeUpgrade(level) => return self.finalize_upgrade(request, level),
+            Command::Read => return Ok(None),
             Command::AddNode { id, description, role, address, manager } => {
                 let new = NewNode { id, description: *description, role, address, manager };
-                self.add_node(request, new)
+                nodes::add(store, new, |node| self.make_room(now, node))
             }
             Command::UpdateNode { id, version, spec } => {
-                self.update_node(request, id, version, spec)
+                nodes::update(store, &self.node_facts(now, id), id, version, spec)
             }
-            Command::RemoveNode { id, force } => self.remove_node(request, id, force),
-            Command::CreateSecret(new) => self.create_secret(request, *new),
-            Command::CreateConfig(new) => self.create_config(request, *new),
+            Command::RemoveNode { id, force } => return self.remove_node(request, id, force),
+            Command::CreateSecret(new) => payloads::create_secret(store, rng, *new),
+            Command::CreateConfig(new) => payloads::create_config(store, rng, *new),
             Command::LabelSecret { id, version, annotations } => {
-                self.label_secret(request, id, version, annotations)
+                payloads::label_secret(store, id, version, annotations)
             }
             Command::LabelConfig { id, version, annotations } => {
-                self.label_config(request, id, version, annotations)
+                payloads::label_config(store, id, version, annotations)
             }
-            Command::RemoveSecret { id } => self.remove_secret(request, id),
-            Command::RemoveConfig { id } => self.remove_config(request, id),
+            Command::RemoveSecret { id } => payloads::remove_secret(store, id),
+            Command::RemoveConfig { id } => payloads::remove_config(store, id),
             Command::SetResource { kind, name, payload } => {
-                self.set_resource(request, (kind, name), None, payload)
+                resources::set(store, rng, (kind, name), None, payload)
             }
             Command::ReplaceResource { kind, name, version, payload } => {
-                self.set_resource(request, (kind, name), Some(version), payload)
+                resources::set(store, rng, (kind, name), Some(version), payload)
             }
-            Command::RemoveResource { id } => self.remove_resource(request, id),
-            Command::UpdateCluster { version, spec } => {
-                self.update_cluster(request, version, *spec)
+            Command::RemoveResource { id } => resources::remove(store, id),
+            Command::CreateNetwork(requested) => networks::create(store, rng, *requested),
+            Command::RemoveNetwork { id } => networks::remove(store, id),
+            Command::ReleaseVolume(name) => {
+                let planned =
+                    leader.transaction(rng, now).with_deferred(&leader.deferred_descriptions);
+                volumes::release(planned, &name, |node| leader.failover.is_down(node))
             }
-            Command::CreateNetwork(requested) => self.create_network(request, *requested),
-            Command::RemoveNetwork { id } => self.remove_network(request, id),
-            Command::Transfer { to } => self.transfer_leadership(request.now, to, out),
-            Command::FinalizeUpgrade(level) => self.finalize_upgrade(request, level),
-            Command::ReleaseVolume(name) => self.release_volume(request, &name),
-            Command::MoveVolume(command) => self.move_volume(request, command),
-            Command::Standby(command) => self.change_standby(request, command),
-            Command::ClaimData(command) => self.claim_data(request, &command),
-            Command::Replica(command) => self.change_replica(request, command),
-            Command::Read => Ok(None),
-        }
+            Command::MoveVolume(command) => {
+                volumes::change_move(leader.transaction(rng, now), command)
+            }
+            Command::Standby(command) => {
+                let planned = leader.transaction(rng, now).with_last_contact(&leader.last_contact);
+                let txn = volumes::change_standby(planned, command)?;
+                return self.submit_and_reconcile_all(request, txn);
+            }
+            Command::ClaimData(command) => {
+                let is_down = |node| leader.failover.is_down(node);
+                let txn = volumes::claim(leader.transaction(rng, now), &command, is_down)?;
+                return self.submit_and_reconcile_all(request, txn);
+            }
+        };
+        self.submit(request, txn?)
+    }
+
+    /// Proposes a transaction. The reply follows its commit.
+    pub(super) fn submit(&mut self, request: Request, txn: Txn) -> CommandOutcome {
+        self.write_request(request, txn.preconditions, txn.changes)?;
+        Ok(None)
+    }
+
+    /// As [`Self::submit`], for a change of data that any service may be waiting for.
+    fn submit_and_reconcile_all(&mut self, request: Request, txn: Txn) -> CommandOutcome {
+        self.submit(request, txn)?;
+        self.leader.dirty.extend(self.leader.planned.services().map(|service| service.id));
+        Ok(None)
+    }
+
+    fn remove_node(&mut self, request: Request, id: NodeId, force: bool) -> CommandOutcome {
+        let facts = self.node_facts(request.now, id);
+        self.submit(request, nodes::remove(&self.leader.planned, &facts, id, force)?)?;
+        self.orphan_tasks_of(request.now, id);
+        Ok(None)
     }
 
     /// Refuses the user's objects and settings while the cluster's managers may leave by themselves.
@@ -208,8 +255,7 @@ impl Manager {
         if self.leader.planned.service_named(&spec.name).is_some() {
             return Err(CommandError::Conflict(
                 Problem::new(format!(
-                    "name conflicts with an existing \
-                     object: service {} already exists",
+                    "name conflicts with an existing object: service {} already exists",
                     spec.name
                 ))
                 .about(&spec.name),
@@ -258,7 +304,7 @@ impl Manager {
         keep_spec_before_revision(&mut service, &spec);
         if !is_rollback && !is_held && spec.differs_only_in_update_labels(&old.spec) {
             let service = Service { spec, update_status: old.update_status.clone(), ..service };
-            return self.put(request, current, Object::Service(Box::new(service)));
+            return self.submit(request, Txn::update(Object::Service(Box::new(service)), version));
         }
         if old.spec.stopped {
             spec.stopped |= is_rollback;
@@ -325,7 +371,7 @@ impl Manager {
                 .into(),
             )
         })?;
-        self.check_rollback_files(&previous.task.container)?;
+        payloads::check_rollback_files(&self.leader.planned, &previous.task.container)?;
         service.previous_spec = None;
         service.update_status = previous.schedule.is_none().then(|| UpdateStatus {
             state: UpdateState::RollbackStarted,
@@ -334,34 +380,6 @@ impl Manager {
             ..UpdateStatus::default()
         });
         Ok(previous)
-    }
-
-    /// Writes one object.
-    pub(super) fn put(
-        &mut self,
-        request: Request,
-        condition: Precondition,
-        object: Object,
-    ) -> CommandOutcome {
-        self.write_request(request, vec![condition], vec![Change::Put(object)])?;
-        Ok(None)
-    }
-
-    /// Writes a new object, unless its ID is taken.
-    pub(super) fn create(&mut self, request: Request, object: Object) -> CommandOutcome {
-        self.put(request, Precondition::Absent(object.id()), object)
-    }
-
-    /// Removes one object that is at this version.
-    pub(super) fn remove(
-        &mut self,
-        request: Request,
-        id: ObjectId,
-        version: u64,
-    ) -> CommandOutcome {
-        let current = Precondition::Version(id, version);
-        self.write_request(request, vec![current], vec![Change::Remove(id)])?;
-        Ok(None)
     }
 
     fn remove_service(&mut self, request: Request, id: ServiceId) -> CommandOutcome {
@@ -385,7 +403,7 @@ impl Manager {
     /// Validates a spec against the rest of the cluster.
     fn check_spec(&self, spec: &ServiceSpec, id: ServiceId) -> Result<(), CommandError> {
         check_expressions(spec)?;
-        self.check_files(&spec.task.container)?;
+        payloads::check_files(&self.leader.planned, &spec.task.container)?;
         let planned = &self.leader.planned;
         let requested = replicas(&spec.mode);
         let current = planned.service(id).map_or(0, |service| replicas(&service.spec.mode));
@@ -409,7 +427,7 @@ impl Manager {
             ));
         }
         self.check_state_size(spec, id)?;
-        self.check_networks(spec)?;
+        networks::check_networks(planned, spec)?;
         self.check_ports(spec, id)
     }
 

@@ -9,6 +9,7 @@ use super::{LeaderState, Manager};
 use crate::orchestrator::{self, RestartChain, Transaction};
 use crate::scheduler::rebalance::{LastMove, REBALANCE_INTERVAL, rebalance};
 use crate::task_status::truncate_status;
+use crate::txn::nodes::removal_of;
 use crate::worker_protocol::Adopted;
 
 /// Delay before rechecking a node whose tasks were proposed as orphaned.
@@ -43,7 +44,7 @@ impl Manager {
             orchestrator::orphan_all(&mut tx, node);
             let mut changes = tx.into_changes();
             if self.has_never_connected(node) {
-                changes.extend(self.removal_of(node));
+                changes.extend(removal_of(&self.leader.planned, node));
             }
             let leader = &self.leader;
             let services: Vec<ServiceId> =

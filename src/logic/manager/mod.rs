@@ -29,9 +29,9 @@ mod maintenance;
 mod members;
 mod mesh;
 mod migration;
-mod networks;
+
 mod nodes;
-mod payloads;
+
 mod projects;
 mod raft_outputs;
 mod recover;
@@ -43,7 +43,7 @@ mod spec_rules;
 mod standby_wait;
 #[cfg(test)]
 mod tests;
-mod volumes;
+
 pub mod wire;
 mod write;
 

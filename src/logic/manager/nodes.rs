@@ -1,4 +1,4 @@
-//! Adds, updates and removes nodes, and tracks their sessions and health.
+//! Tracks the sessions, descriptions and health of nodes.
 
 use std::collections::BTreeSet;
 
@@ -17,164 +17,43 @@ use skep_model::task::{Task, TaskState};
 
 use super::command::{CommandOutcome, Request};
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
-use super::write::LOSS_OF_QUORUM;
+
 use super::{LeaderState, Leadership, Manager};
 use crate::command::CommandError;
 use crate::failure_detector::SESSION_TIMEOUT;
 use crate::orchestrator::{self, ORPHAN_AFTER, Transaction};
 use crate::restore_state::latest_restore;
+use crate::txn::nodes::NodeFacts;
 
 impl Manager {
-    /// Adds a node that joined, or updates the address of an existing one.
-    pub(super) fn add_node(&mut self, request: Request, new: NewNode) -> CommandOutcome {
-        let NewNode { id, description, role, address, manager } = new;
-        let mut changes = Vec::new();
-        let (condition, node) = match self.leader.planned.node(id) {
-            // Preserve the existing spec.
-            Some(old) => {
-                let condition = Precondition::Version(ObjectId::Node(id), old.meta.version);
-                let mut node = old.as_ref().clone();
-                (node.description, node.address, node.manager) = (description, address, manager);
-                (condition, node)
-            }
-            None => {
-                let availability = Availability::Active;
-                let spec = NodeSpec { role, availability, ..NodeSpec::default() };
-                let meta = Meta::default();
-                let mut node =
-                    Node { id, meta, spec, description, address, manager, successor: None };
-                if role == Role::Manager {
-                    changes = self.make_room(request.now, &mut node)?;
-                }
-                (Precondition::Absent(ObjectId::Node(id)), node)
-            }
-        };
-        changes.insert(0, Change::Put(Object::Node(Box::new(node))));
-        self.write_request(request, vec![condition], changes)?;
-        Ok(None)
-    }
-
-    /// A promoted node counts towards the quorum only once it has caught up with the log.
-    fn explain_loss_of_quorum(&self) -> Problem {
-        let (problem, voters) = (Problem::new(LOSS_OF_QUORUM), &self.raft.members().voters);
-        let Some(joining) = self.leader.planned.managers().find(|it| !voters.contains(&it.id))
-        else {
-            return problem;
-        };
-        let name = joining.display_name();
-        problem
-            .separated_by(". ")
-            .mention(format!("Node {name} is still becoming a manager. Wait until"), "skep node ls")
-            .advise(" shows it as Reachable, and try again.")
-    }
-
-    /// Replaces a node's spec.
-    pub(super) fn update_node(
-        &mut self,
-        request: Request,
-        id: NodeId,
-        version: u64,
-        spec: NodeSpec,
-    ) -> CommandOutcome {
-        let old = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
-        if old.meta.version != version {
-            return Err(CommandError::OutOfSequence);
-        }
-        if old.spec.role == Role::Manager && spec.role == Role::Worker {
-            if self.leader.planned.managers().count() <= 1 {
-                return Err(CommandError::Precondition(LAST_MANAGER.into()));
-            }
-            if !self.has_quorum_without(request.now, id) {
-                return Err(CommandError::Precondition(self.explain_loss_of_quorum()));
-            }
-        }
-        let is_promotion = old.spec.role == Role::Worker && spec.role == Role::Manager;
-        if is_promotion && old.description.outbound_only.is_some() {
-            return Err(CommandError::Precondition(format!(
-                "node {} cannot be a manager, because the managers cannot connect to it: open or \
-                 forward 2377/tcp, 7946/udp and 7947/tcp to it, and restart its daemon",
-                old.display_name()
-            ).into()));
-        }
-        if is_promotion && self.is_too_old(id) {
-            return Err(CommandError::Precondition(format!(
-                "node {} does not support the swarm's feature level {}: upgrade skep on it before \
-                 promoting it",
-                old.display_name(),
-                self.log_level()
-            ).into()));
-        }
-        let mut node = old.as_ref().clone();
-        node.spec = spec;
-        // The user wants this manager back, so the leader must not remove it.
-        node.successor = node.successor.filter(|_| !is_promotion);
-        let current = Precondition::Version(ObjectId::Node(id), version);
-        let put = Change::Put(Object::Node(Box::new(node)));
-        self.write_request(request, vec![current], vec![put])?;
-        Ok(None)
-    }
-
-    /// Removes a node and revokes its certificate.
-    pub(super) fn remove_node(
-        &mut self,
-        request: Request,
-        id: NodeId,
-        force: bool,
-    ) -> CommandOutcome {
-        let node = self.leader.planned.node(id).ok_or_else(|| node_not_found(id))?;
+    /// What the commands for a node need to know about it.
+    pub(super) fn node_facts(&self, now: Now, id: NodeId) -> NodeFacts {
         let members = self.raft.members();
-        let member = members.voters.contains(&id) || members.learners.contains(&id);
-        // A lost manager keeps its role after a takeover, but is no longer a member.
-        let is_lost = node.manager.is_none() && self.node_state(id) != NodeState::Ready;
-        if member || (node.spec.role == Role::Manager && !is_lost) {
-            return Err(CommandError::Precondition(
-                format!(
-                    "node {id} is a cluster manager and is \
-                 a member of the raft cluster. It must be demoted to worker before removal"
-                )
-                .into(),
-            ));
+        let joining = self.leader.planned.managers().find(|it| !members.voters.contains(&it.id));
+        NodeFacts {
+            state: self.node_state(id),
+            is_schedulable: self.leader.nodes.state(id) == NodeState::Ready,
+            is_raft_member: members.contains(id),
+            has_quorum_without: self.has_quorum_without(now, id),
+            joining_manager: joining.map(|node| node.display_name()),
+            unsupported_level: self.is_too_old(id).then(|| self.log_level()),
         }
-        if !force && self.leader.nodes.state(id) == NodeState::Ready {
-            return Err(CommandError::Precondition(
-                format!(
-                    "node {id} is not down and can't be \
-                 removed"
-                )
-                .into(),
-            ));
-        }
-        let current = Precondition::Version(ObjectId::Node(id), node.meta.version);
-        self.write_request(request, vec![current], self.removal_of(id))?;
-        // Orphan its tasks. If this write is lost, reconciling the services repeats it.
-        let leader = &self.leader;
-        let mut tx = Transaction::new(&leader.planned, &leader.nodes, &mut self.rng, request.now);
+    }
+
+    /// Orphans the tasks of a removed node. If this write is lost, reconciling the services repeats it.
+    pub(super) fn orphan_tasks_of(&mut self, now: Now, id: NodeId) {
+        let mut tx = self.leader.transaction(&mut self.rng, now);
         orchestrator::orphan_all(&mut tx, id);
         let changes = tx.into_changes();
         // On a full disk, a non-urgent write would get the removal rejected along with it.
-        if !self.is_blocked(request.now) || changes.iter().all(Change::frees_space) {
-            self.write_internal(request.now, changes);
+        if !self.is_blocked(now) || changes.iter().all(Change::frees_space) {
+            self.write_internal(now, changes);
         }
-        Ok(None)
     }
 
-    /// The changes that remove a node.
-    pub(super) fn removal_of(&self, id: NodeId) -> Vec<Change> {
-        self.revoke_certificate(id)
-            .into_iter()
-            .chain([Change::Remove(ObjectId::Node(id))])
-            .collect()
-    }
-
-    /// The change that revokes a node's certificate. It shares an entry with the removal, so that a
-    /// leader change cannot lose it. `None` if the trust resource is missing or from a newer
-    /// release, in which case this manager issues no certificates.
-    fn revoke_certificate(&self, id: NodeId) -> Option<Change> {
-        let old = self.leader.planned.resource_named(RESOURCE_KIND, RESOURCE_NAME)?;
-        let mut trust = ClusterTrust::decode(&old.payload).ok()?;
-        trust.revoke(id);
-        let resource = Resource { payload: trust.encode().ok()?, ..old.as_ref().clone() };
-        Some(Change::Put(Object::Resource(Box::new(resource))))
+    /// When this leader last heard from a node. The leases of the node's tasks count from then.
+    pub(crate) fn last_contact(&self, node: NodeId) -> Option<Time> {
+        self.leader.last_contact.get(&node).copied()
     }
 
     /// Handles a new worker session.
@@ -243,6 +122,15 @@ impl Manager {
         if self.write_internal(now, changes) && !described.is_empty() {
             self.update_volume_records(now, &described);
         }
+    }
+
+    /// Updates the volume records after the descriptions of these nodes were written.
+    pub(super) fn update_volume_records(&mut self, now: Now, described: &[NodeId]) {
+        let mut tx = self.leader.transaction(&mut self.rng, now);
+        let affected = orchestrator::update_records(&mut tx, described);
+        let changes = tx.into_changes();
+        self.leader.dirty.extend(affected);
+        self.write_internal(now, changes);
     }
 
     /// Handles a change in a node's health.
@@ -394,22 +282,4 @@ impl LeaderState {
             self.service_states.entry(task.service).or_default().mark_interrupted(task.id);
         }
     }
-}
-
-/// The fields of a join request.
-#[derive(Debug)]
-pub(super) struct NewNode {
-    pub(super) id: NodeId,
-    pub(super) description: NodeDescription,
-    pub(super) role: Role,
-    pub(super) address: String,
-    pub(super) manager: Option<String>,
-}
-
-/// Swarm's error text for demoting the last manager.
-const LAST_MANAGER: &str = "attempting to demote the \
-    last manager of the swarm";
-
-fn node_not_found(id: NodeId) -> CommandError {
-    CommandError::NotFound(format!("node {id} not found").into())
 }

@@ -20,6 +20,7 @@ use crate::command::CommandError;
 use crate::data::{Catalog, replacement};
 use crate::orchestrator::{self, Transaction};
 use crate::site;
+use crate::txn::nodes::removal_of;
 
 fn put(node: Node) -> Change {
     Change::Put(Object::Node(Box::new(node)))
@@ -153,7 +154,7 @@ impl Manager {
         let catalog = Catalog::new(&self.leader.planned, Some(&self.leader.nodes));
         let twin = replacement::next_twin(&catalog, node.id, successor);
         let is_removable = replacement::obstacle(&catalog, node, successor).is_none();
-        let removal = self.removal_of(node.id);
+        let removal = removal_of(&self.leader.planned, node.id);
         let mut tx = Transaction::new(&self.leader.planned, &self.leader.nodes, &mut self.rng, now);
         if let Some(command) = twin {
             let added = orchestrator::execute_standby_command(&mut tx, command);

@@ -27,6 +27,7 @@ use crate::command::Reply;
 use crate::data::follows_group;
 use crate::orchestrator;
 use crate::store::{ApplyResult, Effect, INTERNAL_REQUEST, Store};
+use crate::txn::nodes::LOSS_OF_QUORUM;
 
 /// Size limit of an entry of the manager's own changes. A single change may exceed it.
 pub(super) const ENTRY_BYTES_MAX: usize = 512 << 10;
@@ -235,10 +236,6 @@ fn is_follower(service: &Service) -> bool {
 fn followers(store: &Store) -> impl Iterator<Item = ServiceId> {
     store.services().filter(|it| is_follower(it)).map(|service| service.id)
 }
-
-/// Swarm's error for a removal that would lose quorum.
-pub(super) const LOSS_OF_QUORUM: &str = "can't remove \
-    member from the raft: this would result in a loss of quorum";
 
 fn busy_error() -> CommandError {
     CommandError::Busy("too many writes are waiting for the disk; try again in a moment".into())
