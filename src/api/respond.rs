@@ -3,6 +3,8 @@
 use std::io::{self, Write};
 
 use serde::Serialize;
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::engine::system::FEATURE_LEVEL_HEADER;
 use skep_model::engine::{ErrorBody, Warnings};
 use skep_model::error_code;
 use skep_model::problem::Problem;
@@ -92,11 +94,12 @@ const JSON: &str = "application/json";
 
 /// Headers sent with every response.
 #[must_use]
-pub(crate) fn common_headers() -> [(&'static str, String); 4] {
+pub(crate) fn common_headers() -> [(&'static str, String); 5] {
     [
         ("Api-Version", API_VERSION.to_string()),
         ("Docker-Experimental", "false".to_owned()),
         ("Ostype", "linux".to_owned()),
+        (FEATURE_LEVEL_HEADER, FEATURE_LEVEL.to_string()),
         ("Server", concat!("Docker/", env!("CARGO_PKG_VERSION"), " (linux)").to_owned()),
     ]
 }

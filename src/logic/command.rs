@@ -13,7 +13,7 @@ use skep_model::data_name::DataName;
 use skep_model::network::NetworkSpec;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
 use skep_model::payload::Annotations;
-use skep_model::problem::{self, Problem};
+use skep_model::problem::Problem;
 use skep_model::spec_check::ValidSpec;
 use skep_model::standby::StandbyCommand;
 use skep_model::volume::ClaimCommand;

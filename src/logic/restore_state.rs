@@ -1,8 +1,6 @@
 //! Reads what the store records about a restore. [`restore`](crate::restore) writes that record.
 
 use skep_model::restore::{RESOURCE_KIND, RESOURCE_NAME, RestoreRecord};
-use skep_model::service::{Service, UpdateState};
-use skep_model::status::Hold;
 
 use crate::store::Store;
 

@@ -103,9 +103,7 @@ impl Dispatcher {
     /// Fails if the version is unknown or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let (frame, _rest) = wire::split(bytes, RECORD_BYTES_MAX)?;
-        let stored: Self = frame.decode(Kind::DISPATCHER, VERSION)?;
-        // Release 0.1.0 stored any period.
-        Ok(Self { heartbeat: stored.heartbeat.max(HEARTBEAT_MIN) })
+        frame.decode(Kind::DISPATCHER, VERSION).map(crate::migration::upgrade_dispatcher)
     }
 }
 

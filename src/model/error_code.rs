@@ -27,6 +27,10 @@ crate::named_enum! {
         AlreadyExists = "already-exists",
         /// The node does not know the route or the call, because it runs the previous release.
         UnknownRoute = "unknown-route",
+        /// The connection attempt to the node in question has timed out.
+        NodeTimeout = "node-timeout",
+        /// That node has refused the connection, or there is no route to it.
+        NodeUnreachable = "node-unreachable",
         /// The container exists, but the path in it does not.
         FileNotFound = "file-not-found",
         /// The image was loaded, and no registry has it.

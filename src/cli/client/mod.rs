@@ -28,6 +28,7 @@ use skep_base::encoding::{FEATURE_LEVEL, OLDEST_RELEASE, is_unsupported_release}
 pub(crate) use skep_base::percent::encode;
 use skep_model::engine::ErrorBody;
 use skep_model::engine::reflect::Reflect;
+use skep_model::engine::system::FEATURE_LEVEL_HEADER;
 use skep_model::engine::system::Info;
 use skep_model::engine::task::LOCAL_VIEW_HEADER;
 use skep_model::error_code::{self, ErrorCode};
@@ -73,6 +74,8 @@ pub(crate) struct Client {
     leader_wait: Arc<LeaderWait>,
     /// Whether a response has shown that the daemon's release is supported.
     is_release_checked: Arc<AtomicBool>,
+    /// See [`Self::require_typed_state`].
+    needs_typed_state: bool,
 }
 
 /// How a client reaches its daemon.
@@ -132,6 +135,7 @@ impl Client {
             has_local_view: false,
             leader_wait: Arc::default(),
             is_release_checked: Arc::default(),
+            needs_typed_state: false,
         })
     }
 
@@ -167,6 +171,12 @@ impl Client {
 
     pub(crate) const fn has_local_view(&self) -> bool {
         self.has_local_view
+    }
+
+    /// Makes requests for services fail if the daemon keeps the state of projects in labels. The
+    /// commands for projects would not see that state, and the daemon would drop theirs.
+    pub(crate) const fn require_typed_state(&mut self) {
+        self.needs_typed_state = true;
     }
 
     /// Checks that the daemon responds.
@@ -308,6 +318,13 @@ impl Client {
         }
         let response = self.send_to_any_release(method, target, payload, timeout_secs)?;
         response.check_release()?;
+        // Another node's response has that node's headers.
+        if self.needs_typed_state
+            && target.starts_with(&self.target("/services"))
+            && self.node_prefix.is_empty()
+        {
+            response.check_typed_state()?;
+        }
         self.is_release_checked.store(true, Ordering::Relaxed);
         Ok(response)
     }
@@ -367,6 +384,16 @@ impl Response {
             )),
             _ => Ok(()),
         }
+    }
+
+    fn check_typed_state(&self) -> Result<(), CliError> {
+        if self.headers.contains_key(FEATURE_LEVEL_HEADER) {
+            return Ok(());
+        }
+        Err(plain(
+            Problem::new("the daemon is too old for this command")
+                .run("use that node's own skep, or see", "skep help upgrading"),
+        ))
     }
 
     /// Turns an error status into an error.

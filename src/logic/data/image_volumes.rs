@@ -6,6 +6,7 @@
 
 use skep_model::data_name::DataName;
 use skep_model::local_data::{parse_volume_name, path_volume_name};
+use skep_model::migration;
 use skep_model::service::{Mode, Service, ServiceSpec};
 use skep_model::task::Task;
 
@@ -48,12 +49,15 @@ fn claimed(catalog: &Catalog<'_>, spec: &ServiceSpec) -> impl Iterator<Item = (D
     let service = spec.name.as_str();
     catalog.records(service).into_iter().filter_map(move |(name, record)| {
         let node = record.claim_of(service)?.node;
-        // A claim from below feature level 7 lacks the path, which only a connected node reports.
+
         let path = match catalog.reported(node, &name).filter(|it| it.stamp.id != 0) {
             _ if !record.image_path.is_empty() => record.image_path.clone(),
             Some(volume) => volume.image_path.clone(),
-            None if record.generation > 0 || is_in_a_spec(catalog, &name) => return None,
-            None => parse_volume_name(name.as_str(), service)?.0,
+            None => {
+                migration::image_path_of_early_claim(&name, service, record.generation, || {
+                    is_in_a_spec(catalog, &name)
+                })?
+            }
         };
         (!path.is_empty()).then_some((name, path))
     })

@@ -22,6 +22,7 @@ use skep_model::volume::Claim;
 
 use super::local_data;
 use super::{Catalog, Group, LocalData, image_volumes, suggests_promotion};
+use crate::scheduler::NoSuitableNode;
 use crate::scheduler::constraint::satisfies_constraints;
 
 /// The nodes that have data which a task needs. The task may run only on one of them.
@@ -140,7 +141,7 @@ impl Location {
         &self,
         catalog: &Catalog<'_>,
         task: &Task,
-        scheduler_error: &str,
+        scheduler_error: &NoSuitableNode,
     ) -> Problem {
         let id = self.nodes[0];
         let cause = |state: &str| self.description.clone().suffixed(&format!(", which {state}"));
@@ -161,10 +162,7 @@ impl Location {
                     None => problem.suffixed(": change them"),
                 };
             }
-            _ => {
-                let details = scheduler_error.trim_start_matches("no suitable node");
-                return cause(&format!("cannot run the task{details}"));
-            }
+            _ => return cause(&scheduler_error.after("cannot run the task")),
         };
         match relocation {
             Some(relocation) => relocation.prescribe(cause(state), ""),

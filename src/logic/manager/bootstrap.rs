@@ -3,7 +3,7 @@
 use skep_base::id::NetworkId;
 use skep_base::time::{Now, Time};
 use skep_model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
-use skep_model::entry::{Change, Precondition};
+use skep_model::entry::Change;
 use skep_model::network::{GWBRIDGE, Network, Subnet};
 use skep_model::node::{Node, NodeDescription, NodeSpec, Role};
 use skep_model::object::{Meta, Object, ObjectId};
@@ -127,7 +127,6 @@ impl Manager {
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);
         }
-        let id = ObjectId::Cluster(old.id);
         let ClusterSpec {
             labels,
             task_history_limit,

@@ -16,14 +16,15 @@ use skep_base::id::NodeId;
 use skep_base::time::{Now, Span, Time};
 use skep_model::cluster::Cluster;
 use skep_model::entry::{Change, Precondition};
+use skep_model::migration;
 use skep_model::node::Node;
 use skep_model::object::{Object, ObjectId};
 use skep_model::problem::Problem;
 use skep_raft::io::Payload;
 
+use super::Manager;
 use super::command::{CommandOutcome, Request};
 use super::io::Output;
-use super::{Manager, migration};
 use crate::codec;
 use crate::command::CommandError;
 use crate::command::Reply;
@@ -132,7 +133,12 @@ impl Manager {
 
     /// The entry that stores `cluster` with its higher level.
     fn raise_changes(&self, cluster: Cluster) -> Vec<Change> {
-        let mut changes = migration::changes_for_level(&self.leader.planned, cluster.feature_level);
+        let store = &self.leader.planned;
+        let (from, to) =
+            (store.cluster().map_or(0, |old| old.feature_level), cluster.feature_level);
+        let migrated = store.resources().filter_map(|it| migration::raised_resource(it, from, to));
+        let mut changes =
+            Vec::from_iter(migrated.map(|it| Change::Put(Object::Resource(Box::new(it)))));
         changes.push(Change::Put(Object::Cluster(Box::new(cluster))));
         changes
     }

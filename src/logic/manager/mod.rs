@@ -28,7 +28,6 @@ pub mod io;
 mod maintenance;
 mod members;
 mod mesh;
-mod migration;
 
 mod nodes;
 

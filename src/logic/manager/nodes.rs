@@ -6,22 +6,17 @@ use skep_base::encoding::schema;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Now, Span, Time};
 use skep_model::dispatcher::Dispatcher;
-use skep_model::entry::{Change, Precondition};
+use skep_model::entry::Change;
 use skep_model::load::{DiskState, NodeLoad};
-use skep_model::node::{Availability, Node, NodeDescription, NodeSpec, NodeState, Role};
-use skep_model::object::{Meta, Object, ObjectId};
-use skep_model::problem::Problem;
-use skep_model::resource::Resource;
-use skep_model::security::cluster_trust::{ClusterTrust, RESOURCE_KIND, RESOURCE_NAME};
+use skep_model::node::{Availability, NodeDescription, NodeState};
+use skep_model::object::Object;
 use skep_model::task::{Task, TaskState};
 
-use super::command::{CommandOutcome, Request};
 use super::maintenance::ABANDONED_JOIN_TIMEOUT;
 
 use super::{LeaderState, Leadership, Manager};
-use crate::command::CommandError;
 use crate::failure_detector::SESSION_TIMEOUT;
-use crate::orchestrator::{self, ORPHAN_AFTER, Transaction};
+use crate::orchestrator::{self, ORPHAN_AFTER};
 use crate::restore_state::latest_restore;
 use crate::txn::nodes::NodeFacts;
 

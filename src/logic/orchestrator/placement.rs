@@ -246,7 +246,7 @@ fn place(tx: &mut Transaction<'_>, id: TaskId, slot_tasks: &[TaskId], slot: &Slo
         (None, Some(node)) => {
             tx.nodes().set_memory_policy(MemoryPolicy::Prefer);
             let placed = tx.nodes().place_among(&[node], &mut task, &slot.replaced);
-            placed.map(|_| scheduler::MESSAGE_CONFIRMED).map_err(Problem::new)
+            placed.map(|_| scheduler::MESSAGE_CONFIRMED).map_err(Problem::from)
         }
         (None, None) => choose_node(tx, &mut task, slot).and_then(|_| {
             let Some(reason) = moves::blocker(tx, &task) else {
@@ -332,7 +332,7 @@ fn choose_node(
     }
     tx.nodes().place(task).or_else(|reason| {
         let nodes: Vec<_> = slot.replaced.iter().filter_map(|id| tx.task(*id)?.node).collect();
-        tx.nodes().place_among(&nodes, task, &slot.replaced).or(Err(Problem::new(reason)))
+        tx.nodes().place_among(&nodes, task, &slot.replaced).or(Err(reason.into()))
     })
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_model::load::DiskState;
 use skep_model::node::{Availability, Node, NodeState};
+use skep_model::problem::Problem;
 use skep_model::service::TaskSpec;
 use skep_model::task::Task;
 
@@ -155,19 +156,38 @@ impl Rejections {
         }
     }
 
-    /// Formats `no suitable node (a; b)`, most common reason first.
-    pub(super) fn explain(&self) -> String {
+    pub(super) fn explain(&self) -> NoSuitableNode {
         let mut reasons: Vec<(usize, Filter)> =
             self.counts.iter().copied().zip(Filter::ALL).filter(|(count, _)| *count > 0).collect();
         reasons.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
-        if reasons.is_empty() {
-            return "no suitable node".to_owned();
+        let texts =
+            reasons.into_iter().map(|(count, filter)| filter.explain(count, &self.outdated));
+        NoSuitableNode { reasons: texts.collect() }
+    }
+}
+
+/// Why no node fits a task.
+#[derive(Clone, Debug, Default, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.after("no suitable node"))]
+pub(crate) struct NoSuitableNode {
+    /// The most common one is first.
+    reasons: Vec<String>,
+}
+
+impl NoSuitableNode {
+    /// `summary`, followed by the reasons in brackets.
+    pub(crate) fn after(&self, summary: &str) -> String {
+        if self.reasons.is_empty() {
+            summary.to_owned()
+        } else {
+            format!("{summary} ({})", self.reasons.join("; "))
         }
-        let texts: Vec<String> = reasons
-            .into_iter()
-            .map(|(count, filter)| filter.explain(count, &self.outdated))
-            .collect();
-        format!("no suitable node ({})", texts.join("; "))
+    }
+}
+
+impl From<NoSuitableNode> for Problem {
+    fn from(error: NoSuitableNode) -> Self {
+        Self::new(error.to_string())
     }
 }
 

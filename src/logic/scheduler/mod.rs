@@ -23,7 +23,9 @@ mod tests;
 
 use skep_base::time::Span;
 
-pub(crate) use self::filter::{check_fit, has_devices, meets_constraints, supports_platform};
+pub(crate) use self::filter::{
+    NoSuitableNode, check_fit, has_devices, meets_constraints, supports_platform,
+};
 pub(crate) use self::info::NodeInfo;
 pub(crate) use self::load::MemoryPolicy;
 pub use self::nodes::NodeTable;

@@ -12,7 +12,7 @@ use skep_model::node::Availability;
 use skep_model::service::{Port, TaskSpec};
 use skep_model::task::Task;
 
-use super::filter::{self, Candidate, Rejections};
+use super::filter::{self, Candidate, NoSuitableNode, Rejections};
 use super::info::NodeInfo;
 use super::load::MemoryPolicy;
 use super::nodes::{NodeTable, is_active, is_placed};
@@ -44,7 +44,7 @@ struct Group {
     ports: Vec<Port>,
     tree: DecisionTree,
     /// Cached explanation of why no node fits.
-    rejection: Option<String>,
+    rejection: Option<NoSuitableNode>,
 }
 
 impl Group {
@@ -155,17 +155,17 @@ impl<'a> Overlay<'a> {
     ///
     /// # Errors
     /// Why no node fits, in Swarm's wording, for the task's status.
-    pub(crate) fn place(&mut self, task: &mut Task) -> Result<NodeId, String> {
+    pub(crate) fn place(&mut self, task: &mut Task) -> Result<NodeId, NoSuitableNode> {
         self.release_task(task.id);
         if self.group.as_ref().is_none_or(|group| !group.matches(task)) {
             self.group = Some(self.build_group(task));
         }
-        let Some(group) = &mut self.group else { return Err(String::new()) };
+        let Some(group) = &mut self.group else { return Err(NoSuitableNode::default()) };
         let Some(node) = group.tree.best() else {
             if group.rejection.is_none() {
-                let text = self.explain_rejection(task);
+                let error = self.explain_rejection(task);
                 if let Some(group) = &mut self.group {
-                    group.rejection = Some(text);
+                    group.rejection = Some(error);
                 }
             }
             let rejection = self.group.as_ref().and_then(|group| group.rejection.clone());
@@ -185,13 +185,13 @@ impl<'a> Overlay<'a> {
     /// it must not start before they have stopped.
     ///
     /// # Errors
-    /// The text for the task's status.
+    /// Why none of them fits.
     pub(crate) fn place_among(
         &mut self,
         nodes: &[NodeId],
         task: &mut Task,
         replaced: &[TaskId],
-    ) -> Result<NodeId, String> {
+    ) -> Result<NodeId, NoSuitableNode> {
         self.release_task(task.id);
         let mut rejections = Rejections::default();
         let ranked = nodes.iter().filter_map(|node| {
@@ -303,7 +303,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn explain_rejection(&self, task: &Task) -> String {
+    fn explain_rejection(&self, task: &Task) -> NoSuitableNode {
         let mut rejections = Rejections::default();
         for id in self.nodes.infos().keys() {
             if let Some(info) = self.info(*id) {

@@ -1,14 +1,12 @@
 //! Creates, labels and removes secrets and configs. Their data is immutable, and a service refers to a
 //! specific one.
 
-use skep_base::id::{ConfigId, ResourceId, SecretId};
+use skep_base::id::{ConfigId, SecretId};
 use skep_base::rng::Rng;
-use skep_model::entry::{Change, Precondition};
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::payload::{Annotations, Config, PayloadKind, Secret, check_name};
 use skep_model::problem::Problem;
-use skep_model::resource::{PAYLOAD_BYTES_MAX, Resource};
-use skep_model::service::{ContainerSpec, Labels};
+use skep_model::service::ContainerSpec;
 
 use super::{Txn, TxnResult, check_version, not_found};
 use crate::command::CommandError;

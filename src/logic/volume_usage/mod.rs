@@ -10,6 +10,7 @@ use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
 use skep_model::host_path::may_hold_data;
 use skep_model::local_data::parse_volume_name;
+use skep_model::migration;
 use skep_model::node::Node;
 use skep_model::service::{Mount, Service, ServiceSpec};
 use skep_model::task::Task;
@@ -65,15 +66,19 @@ pub fn image_path(view: &View, name: &DataName) -> String {
     let reported = view.nodes.iter().filter_map(|(node, _)| node.volume(name));
     let recorded = record.map(|record| &record.image_path);
     let mut paths = recorded.into_iter().chain(reported.map(|volume| &volume.image_path));
-    // A claim from below feature level 7 lacks the path until its node reports a copy, so derive the
-    // path from the claimed volume's name.
+    let is_in_a_spec = || {
+        view.services.iter().flat_map(|it| named_mounts(&it.spec.task)).any(|it| *name == it.name)
+    };
     let derived = || {
-        let record = record.filter(|record| record.generation == 0)?;
-        let claims = &record.claims;
-        let (path, _) =
-            claims.iter().find_map(|it| parse_volume_name(name.as_str(), &it.service))?;
-        let mut mounts = view.services.iter().flat_map(|it| named_mounts(&it.spec.task));
-        mounts.all(|it| *name != it.name).then_some(path)
+        let record = record?;
+        record.claims.iter().find_map(|claim| {
+            migration::image_path_of_early_claim(
+                name,
+                &claim.service,
+                record.generation,
+                is_in_a_spec,
+            )
+        })
     };
     paths.find(|path| !path.is_empty()).cloned().or_else(derived).unwrap_or_default()
 }

@@ -8,6 +8,10 @@ use super::task::GenericResource;
 use super::{Labels, engine};
 use crate::problem::Problem;
 
+/// The response header with the highest feature level that the daemon supports. Daemons below level
+/// 14 do not send it.
+pub const FEATURE_LEVEL_HEADER: &str = "X-Skep-Feature-Level";
+
 engine! {
     /// `GET /version`.
     SystemVersion {

@@ -88,8 +88,7 @@ pub const SERVICE_NAME: Label<String> = Label::new("com.docker.swarm.service.nam
 /// On services, or with `run --label` on containers: the user's choice of a kill switch.
 pub const KILL_SWITCH: Label<bool> = Label::new("skep.kill-switch");
 
-/// On containers: the subnets that a kill switch allows. An older node ignores it, and so blocks
-/// them.
+/// On containers: the subnets that a kill switch allows.
 pub const ALLOWED_SUBNETS: Label<Vec<Subnet>> = Label::new("skep.allowed-subnets");
 
 // Data

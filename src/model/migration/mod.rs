@@ -1,20 +1,22 @@
 //! Brings the objects that earlier releases have stored or sent into today's types.
 //!
-//! The migrations run inside the decoder of each type. They therefore apply wherever such a value
-//! is read: in log entries, snapshots, backups, task records and messages. No other code sees an old
-//! form.
+//! Most migrations run inside the decoder of each type. They therefore apply wherever such a value
+//! is read: in log entries, snapshots, backups, task records and messages.  The two that need the
+//! store are called by the code that has it.
 //!
 //! | File | Job |
 //! |---|---|
 //! | `labels` | Moves state from the labels of levels up to 13 into fields |
 //! | `messages` | Reads holds, conditions and kinds of failures from their messages |
 //! | `problems` | The layouts that have an error both as text and as fields |
+//! | `resources` | Migrates the payloads of store resources |
 //! | `level_13` | Writes those forms again, while release 0.10.0 may have to read them |
 
 mod labels;
 mod level_13;
 mod messages;
 mod problems;
+mod resources;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +24,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_base::encoding::schema;
 
 pub(crate) use self::messages::upgrade_standby;
+pub(crate) use self::resources::upgrade_dispatcher;
+pub use self::resources::{image_path_of_early_claim, raised_resource};
 use crate::payload::Annotations;
 use crate::project_record::RemovedService;
 use crate::service::{ServiceSpec, UpdateStatus};

@@ -15,6 +15,7 @@ use std::time::Instant;
 
 use skep_model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
 use skep_model::engine::usage::{NodeUsage, Usage};
+use skep_model::error_code::ErrorCode;
 use skep_model::problem::Problem;
 
 use self::findings::Verdict;
@@ -112,7 +113,7 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
             Err(error @ CliError::Daemon { status: 403, .. }) if member.is_local => {
                 return Err(error);
             }
-            report => report.map_err(|error| Unchecked::new(error, &member)),
+            report => report.map_err(|error| Unchecked::new(error)),
         };
         nodes.push(CheckedNode { name: client.hostname, member, report });
     }
@@ -174,13 +175,16 @@ fn fetch_report(client: &Client, start: Instant, skips_probes: bool) -> Result<R
 }
 
 impl Unchecked {
-    /// Removes the node's ID and address from the reason, so that equal reasons can be grouped.
-    fn new(error: CliError, member: &Member) -> Self {
+    /// The usual reasons name no node, so that the report can group the nodes that share one.
+    fn new(error: CliError) -> Self {
         let reason = match error {
-            CliError::Daemon { problem, .. } => problem
-                .to_string()
-                .replace(&format!("node {} is not available: ", member.id), "")
-                .replace(&format!("{}:", member.addr), "port "),
+            CliError::Daemon { code: ErrorCode::NodeTimeout, .. } => {
+                "its port does not respond".to_owned()
+            }
+            CliError::Daemon { code: ErrorCode::NodeUnreachable, .. } => {
+                "its port is closed, or has no route".to_owned()
+            }
+            CliError::Daemon { problem, .. } => problem.to_string(),
             CliError::Connection { .. } => NO_RESPONSE.to_owned(),
             error => error.to_string(),
         };

@@ -348,13 +348,15 @@ fn warnings_and_name_servers() {
 
 #[test]
 fn reasons_of_different_nodes_are_equal() {
-    let member = Member { id: "a".to_owned(), addr: "10.0.0.2".to_owned(), ..Member::default() };
-    let unchecked = |status, message: &str| {
-        let code = ErrorCode::Other;
-        Unchecked::new(CliError::Daemon { status, code, problem: message.into() }, &member)
+    let unchecked = |code, message: &str| {
+        Unchecked::new(CliError::Daemon { status: 503, code, problem: message.into() })
     };
-    assert_eq!(
-        unchecked(503, "node a is not available: 10.0.0.2:2377 does not respond"),
-        Unchecked::Unreachable("port 2377 does not respond".to_owned())
-    );
+    for code in [ErrorCode::NodeTimeout, ErrorCode::NodeUnreachable] {
+        assert_eq!(
+            unchecked(code, "node a: 10.0.0.2:2377"),
+            unchecked(code, "node b: 10.0.0.3:2377")
+        );
+    }
+    let other = "node a is not available: it belongs to another swarm";
+    assert_eq!(unchecked(ErrorCode::Other, other), Unchecked::Unreachable(other.to_owned()));
 }

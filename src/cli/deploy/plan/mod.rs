@@ -293,7 +293,7 @@ fn check_resources(
     Ok(())
 }
 
-/// Any update runs a job again, so a job of an older release gets the label for `container_name`
+/// Any update runs a job again, so a job of an older release gets its `container_name`
 /// only when its task changes.
 fn keep_job_unnamed(service: &mut ServicePlan) {
     let spec = &mut service.desired.spec;

@@ -98,7 +98,7 @@ async fn dial_direct(
     address: &str,
     call: Call,
 ) -> Result<Connection, CodedError> {
-    let mut failure = NO_ADDRESS.to_owned();
+    let mut failure = CodedError::from(NO_ADDRESS);
     for address in resolve(address).await.map_err(|err| error_chain::format(&err))? {
         match Box::pin(shared.endpoint.dial(address, ExpectedPeer::Member(node), call)).await {
             Ok(dialled) => return Ok(dialled.connection),
@@ -107,13 +107,14 @@ async fn dial_direct(
             }
             // The errors' own texts are meant for a call to a manager.
             Err(DialError::ConnectTimeout { .. }) => {
-                failure = format!("{address} does not respond")
+                failure = ErrorCode::NodeTimeout.error(format!("{address} does not respond"));
             }
             Err(DialError::Connect { source, .. }) => {
-                failure = format!("cannot connect to {address}: {source}");
+                failure = ErrorCode::NodeUnreachable
+                    .error(format!("cannot connect to {address}: {source}"));
             }
-            Err(err) => failure = error_chain::format(&err),
+            Err(err) => failure = error_chain::format(&err).into(),
         }
     }
-    Err(failure.into())
+    Err(failure)
 }
