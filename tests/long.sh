@@ -12,9 +12,9 @@ cd "$top"
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 linearizability:8 timing:90
   mesh:5 postgres:25 standby:25 hint:10 boards:40 site:30 revisions:120 walk_home:90 walk_cloud:150 walk_site:210
-  stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:275
+  stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3 upgrade:25 systemd:1 bench:280
   soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30 booted_site:35 arm:60)
-benchmarks=(reboot create deploy restart_loop footprint observe proxy mesh services chapter election
+benchmarks=(reboot create deploy restart_loop footprint retention observe proxy mesh services chapter election
   proposals schedule swarm scale floating_ip update probe transfer standby standby_card standby_age
   standby_promotion project pull stack_config docker_swarm cloud connections metered)
 stage_results=target/long/stages.txt

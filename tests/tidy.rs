@@ -105,6 +105,7 @@ const DAEMON_LAYERS: &[&str] = &[
     "discovery",
     "rpc",
     "executor",
+    "upgrade_guard",
     "defects",
     "host",
     "config",

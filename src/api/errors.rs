@@ -193,15 +193,24 @@ mod tests {
         let taken = CommandError::Conflict("name conflicts with an existing object".into());
         let error = ApiError::from(RequestError::Refused(taken));
         assert_eq!(error.status, 409);
+        assert_eq!(error.to_string(), "name conflicts with an existing object");
         assert_eq!(
-            error.to_string(),
+            error.for_docker().to_string(),
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object"
         );
         let error = ApiError::from(RequestError::Refused(CommandError::OutOfSequence));
         assert_eq!(
-            error,
+            error.for_docker(),
             ApiError::new(500, "rpc error: code = Unknown desc = update out of sequence")
                 .with_code(ErrorCode::OutOfSequence)
+        );
+        let no_leader = CommandError::NotLeader { leader: None };
+        let error = ApiError::from(RequestError::NoQuorum(no_leader, " Start pi2.".into()));
+        assert_eq!(error.to_string(), "The swarm does not have a leader. Start pi2.");
+        assert_eq!(
+            error.for_docker().to_string(),
+            "rpc error: code = Unknown desc = The swarm does not have a leader. It's possible that too \
+             few managers are online. Make sure more than half of the managers are online. Start pi2."
         );
         for (failure, status) in [
             (RequestError::NoSwarm, 503),

@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn a_daemon_error_keeps_its_fields() {
         let sent =
-            Problem::new(" shop_db is held").about("shop_db").run("run", "skep compose up -d");
+            Problem::new("shop_db is held").about("shop_db").run("run", "skep compose up -d");
         let error = CliError::Daemon { status: 409, code: ErrorCode::Other, problem: sent };
         let problem = error.problem();
         assert_eq!(problem.cause, "Error response from daemon: shop_db is held");

@@ -158,7 +158,7 @@ pub(super) fn check_can_restart<'a>(
         let mut problem = remedy.separated_by(": ");
         problem.cause = sanitize(&format!(
             "nothing was stopped, because on node {host}, {}",
-            warning.text.clone().cause
+            warning.text.cause.clone()
         ));
         return Err(plain(problem));
     }
@@ -402,7 +402,6 @@ mod tests {
             (response(), None, true, "firewall"),
             (error(503), Some("80/tcp"), true, "no"),
             (error(503), None, true, ""),
-            (error(404), Some("80/tcp"), true, ""),
         ] {
             let kinds = Vec::from_iter(has_tasks.then_some(KIND_NETWORK));
             let texts = relevant(response, &port.map(str::to_owned).into_iter().collect(), &kinds);

@@ -161,12 +161,4 @@ mod tests {
         let edits = Edits::between(&tree("a=1 b=1 c=1"), &tree("a=2 c=1 d=1"), None);
         assert_eq!(summary(&edits), "||a b d");
     }
-
-    #[test]
-    fn the_copy_of_an_older_node_is_compared_as_a_whole() {
-        let older = |text: &str| Fingerprint { digest: text.to_owned(), ..Fingerprint::default() };
-        let compare = |theirs| Edits::between(&tree("a=2"), &older(theirs), Some(&tree("a=1")));
-        assert_eq!(compare("a=1").ours, [""]);
-        assert_eq!(compare("a=1 b=1").conflicts, [""]);
-    }
 }

@@ -39,10 +39,10 @@ pub(super) fn claim_data(
     let plan = deploy_plan::with_planner(engine, view, unmerged, |it| it.single_service(new));
     let mut spec = spec.into_spec();
     for result in &plan.services {
-        if let Some(text) = result.errors.first() {
-            return Err(ApiError::new(409, text.clone()));
+        if let Some(error) = result.errors.first() {
+            return Err(ApiError::new(409, error.clone()));
         }
-        warnings.extend(result.warnings.iter().map(|text| text.clone()));
+        warnings.extend(result.warnings.iter().cloned());
         let json::DataPlan { binds, group, constraints, .. } = result.data.clone();
         spec.deployment.data = DataPlan { binds, group, constraints, ..DataPlan::default() };
     }

@@ -344,7 +344,7 @@ fn watch(mut current: VolumeMove, ctx: &mut Context) -> Result<VolumeMove, CliEr
         }
         if !next.waiting.is_empty() && next.waiting != current.waiting {
             bar.clear();
-            ctx.print_error(&format!("Waiting: {}", with_own_names(&next.waiting.clone())))?;
+            ctx.print_error(&format!("Waiting: {}", with_own_names(&next.waiting)))?;
         } else if next.bytes_total > 0 {
             bar.set(next.bytes_done, Some(next.bytes_total));
         }

@@ -59,7 +59,7 @@ pub(crate) fn explain_lease(standby: &Standby, ctx: &mut Context) -> Result<(), 
 }
 
 pub(crate) fn warn_if_no_failover(standby: &Standby, ctx: &mut Context) -> Result<(), CliError> {
-    let (data, obstacle) = (names(standby), with_own_names(&standby.failover_obstacle.clone()));
+    let (data, obstacle) = (names(standby), with_own_names(&standby.failover_obstacle));
     if obstacle.is_empty() {
         return Ok(());
     }

@@ -111,7 +111,7 @@ fn locate_owner(catalog: &Catalog<'_>, name: &Name, task: &Task) -> Result<Locat
 
 /// The nodes on which the first task of a group leaves room for the others. Empty without a group.
 pub(crate) fn group_nodes(catalog: &Catalog<'_>, service: &Service) -> Vec<NodeId> {
-    // The labels have the constraints of the members that do not exist yet.
+    // The data plan has the constraints of the members that do not exist yet.
     let constraints = service.spec.deployment.data.constraints.clone();
     let group = Group::beside(catalog, service);
     let members = Vec::from_iter(&group.members);

@@ -116,9 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn an_older_release_is_a_clone_only_when_an_old_address_returns() {
+    fn a_machine_is_a_clone_only_when_a_replaced_one_returns() {
         let mut detector = detector();
-        let mut is_clone = |secs, current, new| detector(secs, (current, 0), (new, 0));
+        let machine = |number: u8| (number, u64::from(number));
+        let mut is_clone = |secs, current, new| detector(secs, machine(current), machine(new));
         assert!(!is_clone(1, 1, 1), "the same host reconnects");
         assert!(!is_clone(2, 1, 2) && !is_clone(3, 2, 3), "the host moves twice");
         // The host at address 3 has the session, and two clones connect.

@@ -6,7 +6,7 @@ use skep_model::cluster::{BootstrapOptions, Cluster, ClusterSpec};
 use skep_model::entry::Change;
 use skep_model::network::{GWBRIDGE, Network, Subnet};
 use skep_model::node::{Node, NodeDescription, NodeSpec, Role};
-use skep_model::object::{Meta, Object, ObjectId};
+use skep_model::object::{Meta, Object};
 use skep_model::service::Labels;
 
 use super::command::{CommandOutcome, Request};

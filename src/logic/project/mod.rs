@@ -156,7 +156,7 @@ impl<'a> Project<'a> {
             has_pending_claims: self.has_pending_claims,
             unclaimed: self.unclaimed(),
             followers: followers.iter().map(|it| it.service.spec.name.to_string()).collect(),
-            move_problems: move_problems.into_iter().map(|problem| problem).collect(),
+            move_problems: move_problems.into_iter().collect(),
             standby: self.standby_state(),
             folders: self.record.folders.iter().map(folder).collect(),
             restoring: self.record.restoring.clone(),

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use skep_base::encoding::FEATURE_LEVEL;
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL};
 use skep_model::load::DiskState;
 use skep_model::node::{Availability, Node, NodeState};
 use skep_model::problem::Problem;
@@ -81,7 +81,8 @@ impl Filter {
             }
             Self::TaskLimit => info.tasks < TASKS_PER_NODE_MAX,
             Self::FeatureLevel => {
-                let level = info.node.feature_level();
+                // A node below the oldest level gets no session, and so no task.
+                let level = info.node.feature_level().max(OLDEST_LEVEL);
                 level >= FEATURE_LEVEL || level >= task.required_level()
             }
             Self::Memory => !is_out_of_memory,

@@ -121,8 +121,7 @@ fn count_of(generic: &Generic, requested: &str) -> u64 {
     }
 }
 
-/// The task's counted resources. A task placed by a release that recorded no assignments holds what
-/// it reserves.
+/// The task's counted resources. A task without an assignment holds what it reserves.
 fn counted(task: &Task) -> impl Iterator<Item = (&str, u128)> {
     let old: &[(String, u64)] =
         if task.generic.is_empty() { &task.spec.resources.reserve_generic } else { &[] };

@@ -7,9 +7,7 @@ use skep_model::label;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::service::Mode;
-use skep_model::service::{
-    Labels, Mount, MountKind, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus,
-};
+use skep_model::service::{Labels, Mount, MountKind, UpdateConfig, UpdateOrder};
 use skep_model::volume::{Claim, NodeVolume};
 
 use super::*;
@@ -200,15 +198,14 @@ fn image_volumes_belong_to_their_service() {
 }
 
 #[test]
-fn a_claim_marks_an_image_volume_until_the_upgrade_is_finalized() {
-    for (level, path) in [(6, "/data"), (7, "")] {
+fn a_claim_marks_an_image_volume_until_a_node_has_reported_its_copy() {
+    for (generation, path) in [(0, "/data"), (1, "")] {
         let mut view = view(vec![fixture::service(1, "db")]);
-        let cluster = skep_model::cluster::Cluster { feature_level: level, ..fixture::cluster(5) };
-        view.cluster = Some(Arc::new(cluster));
         claim(&mut view, "db_data_1", "db", PI1);
+        view.volumes.get_mut("db_data_1").unwrap().observe_generation(generation);
         assert_eq!(image_path(&view, &"db_data_1".into()), path);
         let kept = referenced(&view, PI1, ["db_data_1", "db_old_1"].map(DataName::new).into());
-        assert_eq!(kept.len(), usize::from(level == 6));
+        assert_eq!(kept.len(), usize::from(generation == 0));
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) trait Downgrade: Upgrade + Clone + PartialEq {
 pub(super) fn serialize<T: Downgrade, S: Serializer>(
     value: &T,
     serializer: S,
-    write: fn(&T, S) -> Result<S::Ok, S::Error>,
+    write: impl FnOnce(&T, S) -> Result<S::Ok, S::Error>,
 ) -> Result<S::Ok, S::Error> {
     let reader_level = match schema::target() {
         Target::Discarded => return serializer.serialize_unit(),

@@ -28,6 +28,12 @@ fn error_response(status: u16, message: &str) -> Response {
     Response::Json(status, json!({ "message": message }).to_string())
 }
 
+fn version_conflict() -> Response {
+    let body = json!({"message": "update out of sequence"}).to_string();
+    let head = format!("X-Skep-Error-Code: out-of-sequence\r\nContent-Length: {}", body.len());
+    Response::Raw(format!("HTTP/1.1 500 X\r\n{head}\r\n\r\n{body}").into_bytes())
+}
+
 fn check(args: &[&str], expected: &Expect) {
     expected.assert_eq(&format_output(&skep(args).stdin(Stdio::null()).output().unwrap()));
 }
@@ -213,7 +219,7 @@ fn node_update_conflict_has_bounded_retries() {
     let id = "v5bmodh5enjrv3f2iucyvo5u4";
     let spec = json!({"Role": "worker", "Availability": "active"});
     let mock = Mock::start(vec![
-        ("POST /v1.51/nodes/v5bm", error_response(500, "update out of sequence")),
+        ("POST /v1.51/nodes/v5bm", version_conflict()),
         ("GET /v1.51/nodes/v5bm", ok(json!({"ID": id, "Version": {"Index": 7}, "Spec": spec}))),
     ]);
     let output = mock.run(&["node", "promote", id]);
@@ -233,7 +239,7 @@ fn scale_retries_on_a_version_conflict() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
-        ("POST /v1.51/services/s1", error_response(500, "update out of sequence")),
+        ("POST /v1.51/services/s1", version_conflict()),
         ("GET /v1.51/services/web", ok(service)),
     ]);
     for change in [&["service", "scale", "-d", "web=2"][..], &["service", "update", "-d", "web"]] {
@@ -252,7 +258,7 @@ fn changes_of_the_cluster_retry_on_a_version_conflict() {
         ["update --rebalance", "join-token --rotate worker", "unlock-key --rotate", "ca --rotate"];
     for command in commands {
         let mock = Mock::start(vec![
-            ("POST /v1.51/swarm/update", error_response(500, "update out of sequence")),
+            ("POST /v1.51/swarm/update", version_conflict()),
             ("GET /v1.51/swarm", ok(json!({"Version": {"Index": 7}, "Spec": spec}))),
         ]);
         let output = mock.run(&Vec::from_iter(command.split(' ')));
@@ -267,7 +273,7 @@ fn rollback_and_image_lookup_are_not_repeated() {
     let service = json!({"ID": "s1", "Version": {"Index": 7}, "Spec": {
         "Name": "web", "Mode": {"Replicated": {"Replicas": 1}}, "TaskTemplate": {}}});
     let mock = Mock::start(vec![
-        ("POST /v1.51/services/s1", error_response(500, "update out of sequence")),
+        ("POST /v1.51/services/s1", version_conflict()),
         ("GET /v1.51/services/web", ok(service)),
     ]);
     let count_requests =

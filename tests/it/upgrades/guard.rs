@@ -2,21 +2,22 @@
 //!
 //! `tests/long/upgrade/run.sh` repeats this with the binary of 0.9.0.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use skep_base::encoding::OLDEST_LEVEL;
 use skep_host::install::DIRECT_UPGRADE_FILE;
 
 use super::released_data::{
     BACKUP_0_9, DATA_ROOT_0_1, DATA_ROOT_0_9, DATA_ROOT_0_10, STANDBY_ROOT_0_9, unpack,
+    wait_for_oldest_level, with_stopped_node,
 };
 use crate::backups::cluster_file::with_passphrase;
 use crate::node::{Node, SKEP, run_checked};
 
-fn recorded_node(archive: &str) -> Node {
-    Node::without_daemon(&[], |dir| unpack(archive, dir))
+fn with_recording(archive: &str, test: impl FnOnce(Node) + Send) {
+    with_stopped_node(|dir| unpack(archive, dir), test);
 }
 
 fn allow_direct_upgrade(node: &Node) {
@@ -27,6 +28,12 @@ fn allow_direct_upgrade(node: &Node) {
 fn list_files(dir: &Path) -> String {
     let output = run_checked(Command::new("find").arg(dir).args(["-printf", "%p %s %C@\\n"]));
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// The content of each file of the Raft log.
+fn read_log(node: &Node) -> BTreeMap<PathBuf, Vec<u8>> {
+    let paths = fs::read_dir(node.data_root().join("raft")).unwrap().map(|it| it.unwrap().path());
+    paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
 }
 
 /// Starts a daemon that must exit with `cause`, and with both ways to upgrade.
@@ -49,82 +56,87 @@ fn assert_refused(node: &mut Node, cause: &str) {
 #[test]
 fn a_manager_refuses_an_old_store_unchanged_until_the_user_allows_a_direct_upgrade() {
     for (archive, level) in [(DATA_ROOT_0_1, 1), (DATA_ROOT_0_9, 12)] {
-        let mut node = recorded_node(archive);
-        let before = list_files(&node.data_root());
-        assert_refused(&mut node, &format!("the swarm is at feature level {level},"));
-        assert_eq!(list_files(&node.data_root()), before);
+        with_recording(archive, |mut node| {
+            let before = list_files(&node.data_root());
+            assert_refused(&mut node, &format!("the swarm is at feature level {level},"));
+            assert_eq!(list_files(&node.data_root()), before);
 
-        allow_direct_upgrade(&node);
-        node.start_daemon();
-        assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
-        assert!(!node.data_root().join(DIRECT_UPGRADE_FILE).exists());
+            allow_direct_upgrade(&node);
+            node.start_daemon();
+            wait_for_oldest_level(&node);
+            assert!(!node.data_root().join(DIRECT_UPGRADE_FILE).exists());
 
-        // The worker has not been upgraded yet, and containers may run now.
-        node.stop_daemon();
-        node.start_daemon();
+            // The worker has not been upgraded yet, and containers may run now.
+            node.stop_daemon();
+            node.start_daemon();
+        });
     }
 }
 
 #[test]
 fn a_direct_upgrade_waits_until_the_old_containers_have_stopped() {
-    let mut node = recorded_node(DATA_ROOT_0_9);
-    allow_direct_upgrade(&node);
-    // The daemon recognises a shim by its arguments.
-    fs::write(node.dir.join("shim"), "read -r line").unwrap();
-    let mut shim = Command::new("sh");
-    shim.current_dir(&node.dir).arg("shim").arg(node.data_root().join("tasks/1/exit"));
-    let mut shim = shim.stdin(Stdio::piped()).spawn().unwrap();
-    assert_refused(&mut node, "of an older release still run here");
+    with_recording(DATA_ROOT_0_9, |mut node| {
+        allow_direct_upgrade(&node);
+        // The daemon recognises a shim by its arguments.
+        fs::write(node.dir.join("shim"), "read -r line").unwrap();
+        let mut shim = Command::new("sh");
+        shim.current_dir(&node.dir).arg("shim").arg(node.data_root().join("tasks/1/exit"));
+        let mut shim = shim.stdin(Stdio::piped()).spawn().unwrap();
+        assert_refused(&mut node, "of an older release still run here");
 
-    drop(shim.stdin.take());
-    shim.wait().unwrap();
-    node.start_daemon();
+        drop(shim.stdin.take());
+        shim.wait().unwrap();
+        node.start_daemon();
+    });
 }
 
 #[test]
 fn a_worker_refuses_to_start_beside_the_proxy_of_an_old_release() {
-    let mut node = recorded_node(STANDBY_ROOT_0_9);
-    fs::create_dir_all(node.exec_root()).unwrap();
-    let mut proxy = node.command(SKEP);
-    proxy.args(["proxy", "--detach", "--build", "0.9.0-1-2.3", "--control"]);
-    proxy.arg(node.exec_root().join("proxy.sock")).arg("--log");
-    run_checked(proxy.arg(node.exec_root().join("proxy.log")));
-    let before = list_files(&node.data_root());
-    assert_refused(&mut node, "of an older release still run here");
-    assert_eq!(list_files(&node.data_root()), before);
+    with_recording(STANDBY_ROOT_0_9, |mut node| {
+        fs::create_dir_all(node.exec_root()).unwrap();
+        let mut proxy = node.command(SKEP);
+        proxy.args(["proxy", "--detach", "--build", "0.9.0-1-2.3", "--control"]);
+        proxy.arg(node.exec_root().join("proxy.sock")).arg("--log");
+        run_checked(proxy.arg(node.exec_root().join("proxy.log")));
+        let before = list_files(&node.data_root());
+        assert_refused(&mut node, "of an older release still run here");
+        assert_eq!(list_files(&node.data_root()), before);
 
-    run_checked(Command::new("kill").args(["-KILL", &node.proxy_pid().to_string()]));
-    node.wait("the proxy's exit", || node.proxy_pids().is_empty().then_some(()));
-    node.start_daemon();
+        run_checked(Command::new("kill").args(["-KILL", &node.proxy_pid().to_string()]));
+        node.wait("the proxy's exit", || node.proxy_pids().is_empty().then_some(()));
+        node.start_daemon();
+    });
 }
 
 #[test]
 fn a_manager_at_level_13_does_not_cut_off_a_worker_of_0_9() {
     // This is the state after `upgrade --finalize` on a manager of 0.10.0.
-    let mut node = recorded_node(DATA_ROOT_0_9);
-    allow_direct_upgrade(&node);
-    node.start_daemon();
-    let worker = node.ok(&["node", "ls", "-f", "role=worker", "--format", "{{.Hostname}}"]);
-    let forget_this_release = |node: &mut Node| {
-        node.stop_daemon();
-        fs::remove_file(node.data_root().join("node/daemon-level")).unwrap();
-    };
-    forget_this_release(&mut node);
-    let log = list_files(&node.data_root().join("raft"));
-    assert_refused(&mut node, &format!("a release before 0.10.0: {worker} "));
-    assert_eq!(list_files(&node.data_root().join("raft")), log);
+    with_recording(DATA_ROOT_0_9, |mut node| {
+        allow_direct_upgrade(&node);
+        node.start_daemon();
+        wait_for_oldest_level(&node);
+        let worker = node.ok(&["node", "ls", "-f", "role=worker", "--format", "{{.Hostname}}"]);
+        let forget_this_release = |node: &mut Node| {
+            node.stop_daemon();
+            fs::remove_file(node.data_root().join("node/daemon-level")).unwrap();
+        };
+        forget_this_release(&mut node);
+        let log = read_log(&node);
+        assert_refused(&mut node, &format!("a release before 0.10.0: {worker} "));
+        assert!(read_log(&node) == log, "the refusing daemon has changed the Raft log");
 
-    allow_direct_upgrade(&node);
-    node.start_daemon();
-    let id = node.ok(&["node", "ls", "-f", "role=worker", "--quiet"]);
-    node.ok(&["node", "rm", "--force", &id]);
-    forget_this_release(&mut node);
-    node.start_daemon();
+        allow_direct_upgrade(&node);
+        node.start_daemon();
+        let id = node.ok(&["node", "ls", "-f", "role=worker", "--quiet"]);
+        node.ok(&["node", "rm", "--force", &id]);
+        forget_this_release(&mut node);
+        node.start_daemon();
+    });
 }
 
 #[test]
 fn a_data_root_of_0_10_and_a_restored_old_backup_need_no_permission() {
-    recorded_node(DATA_ROOT_0_10).start_daemon();
+    with_recording(DATA_ROOT_0_10, |mut node| node.start_daemon());
 
     let mut node = Node::start();
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(BACKUP_0_9);
@@ -133,7 +145,7 @@ fn a_data_root_of_0_10_and_a_restored_old_backup_need_no_permission() {
     node.ok(&[&restore[..], &["--advertise-addr", "127.0.0.1"]].concat());
     node.stop_daemon();
     node.start_daemon();
-    assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
+    wait_for_oldest_level(&node);
 }
 
 #[test]

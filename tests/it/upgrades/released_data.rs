@@ -104,6 +104,12 @@ fn apply_source_default(service: &mut Value) {
     }
 }
 
+pub(super) fn wait_for_oldest_level(node: &Node) {
+    node.wait("the oldest feature level", || {
+        (node.api("/swarm")["FeatureLevel"] == OLDEST_LEVEL).then_some(())
+    });
+}
+
 fn assert_intact(node: &Node) {
     node.wait("the page from the volume", || {
         node.get("127.0.0.1:8080").filter(|page| page.contains("written by 0.1.0"))
@@ -143,7 +149,7 @@ fn assert_write_back_replaces_no_task(node: &Node) {
 fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let mut node = Node::start_prepared(&[], |dir| extract(DATA_ROOT_0_1, dir));
     assert_intact(&node);
-    assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
+    wait_for_oldest_level(&node);
 
     let source = node.dir.join("created/on/demand");
     let mount = format!("type=bind,src={},dst=/data,bind-create-src", source.display());
@@ -152,7 +158,7 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     let newer = ["--allow-link-local=false", "--mount", &mount];
     let create = [&create[..], &newer, &["busybox", "sleep", "1000"]].concat();
     let error = node.fails(&create).err;
-    assert!(error.contains("Run:\n  skep upgrade --finalize"), "{error}");
+    assert!(error.contains("run:\n  skep upgrade --finalize"), "{error}");
     node.ok(&["upgrade", "--finalize"]);
     node.wait("the recorded level", || {
         (stored_level::required(&node.data_root()) == FEATURE_LEVEL).then_some(())
@@ -172,9 +178,23 @@ fn a_released_data_root_opens_and_accepts_new_settings_after_finalizing() {
     assert_write_back_replaces_no_task(&node);
 }
 
-/// Runs `test` on a node with a recorded data root. The stack was deployed from `/srv/project`, so
-/// the test gets a mount namespace in which `/srv` is the node's directory.
+/// Runs `test` on a running node with a recorded data root.
 fn with_data_root(archive: &str, test: impl FnOnce(Node) + Send) {
+    with_stopped_node(
+        |dir| extract(archive, dir),
+        |mut node| {
+            node.start_daemon();
+            test(node);
+        },
+    );
+}
+
+/// Runs `test` on a node whose directory `prepare` has filled with a recording. The stack was deployed
+/// from `/srv/project`, so the test gets a mount namespace in which `/srv` is that directory.
+pub(super) fn with_stopped_node(
+    prepare: impl FnOnce(&Path) + Send,
+    test: impl FnOnce(Node) + Send,
+) {
     // The Compose projects mount this copy. A second write would fail while a container runs it.
     static COPY_BUSYBOX: Once = Once::new();
     COPY_BUSYBOX.call_once(|| {
@@ -184,8 +204,8 @@ fn with_data_root(archive: &str, test: impl FnOnce(Node) + Send) {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none).unwrap();
-        test(Node::start_prepared(&[], |dir| {
-            extract(archive, dir);
+        test(Node::without_daemon(&[], |dir| {
+            prepare(dir);
             mount(Some(dir), "/srv", none, MsFlags::MS_BIND, none).unwrap();
         }));
     };
@@ -608,7 +628,7 @@ fn assert_backup_restores(backup: &str, data_root: &str) {
         assert_contains(&node.api(path)["Spec"], &recorded[path]["Spec"], path);
     }
     assert_eq!(node.api("/swarm")["JoinTokens"], recorded["/swarm"]["JoinTokens"]);
-    assert_eq!(node.api("/swarm")["FeatureLevel"], OLDEST_LEVEL);
+    wait_for_oldest_level(&node);
 }
 
 #[test]

@@ -370,9 +370,7 @@ fn warnings(findings: &mut Findings, cluster: &Membership, nodes: &[Responder<'_
                     Some(remedy) => {
                         findings.add(check, verdict, &node.name, &warning.text.to_string(), remedy)
                     }
-                    None => {
-                        findings.add_reported(check, verdict, &node.name, &warning.text.clone())
-                    }
+                    None => findings.add_reported(check, verdict, &node.name, &warning.text),
                 }
             }
         }

@@ -113,7 +113,7 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
             Err(error @ CliError::Daemon { status: 403, .. }) if member.is_local => {
                 return Err(error);
             }
-            report => report.map_err(|error| Unchecked::new(error)),
+            report => report.map_err(Unchecked::new),
         };
         nodes.push(CheckedNode { name: client.hostname, member, report });
     }

@@ -66,8 +66,7 @@ pub(super) fn run(args: &Move, project: &Deployed, ctx: &mut Context) -> Result<
         )))
     };
     if !state.move_problems.is_empty() {
-        let problems = state.move_problems.iter().map(|text| text.clone());
-        return Err(refusal(Problem::join(problems, "\n")));
+        return Err(refusal(Problem::join(state.move_problems.clone(), "\n")));
     }
     let (groups, tasks) = (movable(&state, to), cluster::tasks(&ctx.client, name)?);
     let followers = Vec::from_iter(

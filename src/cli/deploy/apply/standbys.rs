@@ -94,7 +94,7 @@ fn close_gaps(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliE
     {
         return Ok(());
     }
-    ctx.warn(&state.standby.problem.clone())
+    ctx.warn(&state.standby.problem)
 }
 
 fn apply_file(services: &[ServicePlan], ctx: &mut Context) -> Result<(), CliError> {

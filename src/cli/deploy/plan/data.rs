@@ -41,8 +41,8 @@ pub(crate) fn apply(
 ) -> Vec<Problem> {
     for (service, data) in services.iter_mut().zip(&plan.services) {
         let (origin, spec) = (&service.desired.origin, &mut service.desired.spec);
-        data.errors.iter().for_each(|text| origin.error(diagnostics, text.clone()));
-        data.warnings.iter().for_each(|text| origin.warning(diagnostics, text.clone()));
+        data.errors.iter().for_each(|error| origin.error(diagnostics, error.clone()));
+        data.warnings.iter().for_each(|warning| origin.warning(diagnostics, warning.clone()));
         service.has_new_files = plan.copies.iter().any(|copy| copy.service == spec.name);
         if !data.pin.is_empty() {
             let placement = spec.task_template.placement.get_or_insert_default();
@@ -62,6 +62,6 @@ pub(crate) fn apply(
         spec.deployment.data.clone_from(&data.data);
     }
     // These notes have the names in the Compose file even without a live view.
-    let notes = plan.services.iter().map(|data| with_own_names(&data.note.clone()));
+    let notes = plan.services.iter().map(|data| with_own_names(&data.note));
     notes.filter(|note| !note.is_empty()).map(Problem::new).collect()
 }

@@ -221,7 +221,7 @@ impl Planner<'_> {
             report(move_own_tag(ctx, image_of(&check.spec)));
         }
         // Services with the same image get the same warning.
-        for warning in check.warnings.iter().map(|text| text.clone()) {
+        for warning in check.warnings.iter().cloned() {
             if diagnostics.warnings.iter().all(|earlier| earlier.message != warning) {
                 desired.origin.warning(diagnostics, warning);
             }

@@ -89,7 +89,7 @@ pub(crate) fn keep(
         return Ok(pinned);
     }
     let (previous, mut spec) = (previous(desired, cluster), desired.spec.clone());
-    let mut warnings = Vec::from_iter(pinned.warnings.drain(..).map(|text| text.clone()));
+    let mut warnings = std::mem::take(&mut pinned.warnings);
     let mut state = UpdateLabels::default();
     copy_pin(&mut spec.task_template, &pinned.spec.task_template);
     let mut manifests = Manifests::new();
@@ -138,7 +138,7 @@ pub(crate) fn keep(
     if image_of(&spec) != image_of(&pinned.spec) {
         pinned = check(&spec, "")?;
     }
-    pinned.warnings.extend(warnings.into_iter().map(|warning| warning));
+    pinned.warnings.extend(warnings);
     state.revision_step = None;
     state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
     UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);

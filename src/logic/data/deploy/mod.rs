@@ -1,6 +1,6 @@
 //! Plans what a deploy does about local data. A manager runs this, and the CLI prints the result.
 //!
-//! The scheduler places the tasks. The plan declares each service's binds and group in labels,
+//! The scheduler places the tasks. The plan declares each service's binds and group in its spec,
 //! claims the binds whose node is known, and refuses changes that endanger data.
 //!
 //! [`service`] reads the mounts, and [`find`] locates each volume and bind. [`place`] and

@@ -290,7 +290,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Labels the members, says where they run, and warns if they cannot start there.
+    /// Records the preferred node of the members, says where they run, and warns if they cannot start there.
     pub(super) fn report_placement(&self, placement: &Placement<'_>) {
         let (catalog, nodes) = (self.catalog, &placement.nodes);
         if let [node] = nodes[..] {

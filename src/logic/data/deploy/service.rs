@@ -91,7 +91,7 @@ impl<'a> Definition<'a> {
         self.sources().iter().any(|source| source.name == *name)
     }
 
-    /// Whether the labels claim this host path.
+    /// Whether the spec claims this host path.
     pub(super) fn lists(&self, path: &DataName) -> bool {
         self.spec().deployment.data.binds.contains(path)
     }

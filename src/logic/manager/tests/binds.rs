@@ -95,7 +95,7 @@ fn a_standby_follows_the_mounts_and_needs_a_node_that_can_run_them() {
         ["/dev/stick", "/dev/stick", "rw"].map(String::from);
     let stick = Device { path_on_host, path_in_container, permissions };
     swarm.change_database(|it| {
-        it.labels.clear();
+        it.deployment = Default::default();
         it.task.container.mounts.pop();
         it.task.container.devices.push(stick.clone());
     });

@@ -26,9 +26,9 @@ struct Leader {
 }
 
 impl Leader {
-    fn new(objects: Vec<Object>, level: u32) -> Self {
+    fn new(objects: Vec<Object>) -> Self {
         let mut dispatch = Dispatch::default();
-        dispatch.join(NODE, 0, level);
+        dispatch.join(NODE, 0, skep_base::encoding::FEATURE_LEVEL);
         Self { store: fixture::store(objects), dispatch }
     }
 
@@ -93,8 +93,7 @@ fn a_node_gets_only_the_secrets_of_its_unfinished_tasks_in_bounded_responses() {
     let tasks =
         [task(1, NODE, "app", &[1, 2, 3, 6]), task(2, NodeId::new(2), "app", &[4]), stopped];
     let secrets = (1..=5).map(|id| secret(id, SECRET_BYTES_MAX - 1));
-    let mut leader =
-        Leader::new(secrets.chain(tasks.map(|it| Object::Task(it.into()))).collect(), 3);
+    let mut leader = Leader::new(secrets.chain(tasks.map(|it| Object::Task(it.into()))).collect());
     assert_eq!(leader.flush(), Some(Delivery::default()), "nothing is sent unrequested");
     assert_eq!(leader.request(&[1, 2, 3]), (keys(&[1, 2]), vec![]));
     assert_eq!(leader.request(&[3, 4, 5, 6]), (keys(&[3]), keys(&[4, 5, 6])));
@@ -110,7 +109,7 @@ fn credentials_and_autolock_are_pushed_when_they_change() {
         Some(credentials.map(|it| String::from_utf8(it.data.to_vec()).unwrap()).collect::<String>())
     };
     let objects = vec![login(1, "example.org/a", b"one"), login(2, "example.org/b", b"other")];
-    let mut leader = Leader::new(objects.clone(), 3);
+    let mut leader = Leader::new(objects);
     assert_eq!(tokens(leader.flush()), None);
     let first = task(1, NODE, "example.org/a:1", &[]);
     assert_eq!(tokens(leader.commit(put(first.clone()))).unwrap(), "one", "with the task");
@@ -132,10 +131,6 @@ fn credentials_and_autolock_are_pushed_when_they_change() {
         let lock = resource(3, unlock_key::RESOURCE_KIND, unlock_key::RESOURCE_NAME, &payload);
         assert_eq!(leader.commit(Change::Put(lock)).unwrap().autolock, on);
     }
-
-    let mut old = Leader::new(objects, 2);
-    old.flush();
-    assert_eq!(old.commit(put(task(1, NODE, "example.org/a", &[]))), Some(Delivery::default()));
 }
 
 #[test]

@@ -34,7 +34,7 @@ fn update() -> Update {
 
 #[test]
 fn level_6_formats() {
-    let cluster = Cluster { floating_ip: Some(SETTING), ..fixture::cluster(5) };
+    let cluster = Cluster { floating_ip: Some(SETTING), feature_level: 1, ..fixture::cluster(5) };
     let command = Command::UpdateCluster { version: 3, spec: Box::new(cluster.spec()) };
     let command = ForwardedCommand { request: RequestId::new(11), command };
     assert!(wire::encode_command(&command, 5).is_err());
@@ -60,12 +60,4 @@ fn level_6_formats() {
     });
     expect_test::expect_file!["../../../../tests/data/wire/floating-level-6.txt"]
         .assert_eq(&lines.concat());
-}
-
-#[test]
-fn an_older_worker_receives_the_mesh_update_without_the_floating_ip() {
-    let received =
-        |level| wire::decode_mesh(&wire::encode_mesh(&update(), level).unwrap()).unwrap();
-    assert_eq!(received(6), update());
-    assert_eq!(received(5), Update { put: update().put[..1].to_vec(), ..Update::default() });
 }

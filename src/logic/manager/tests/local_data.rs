@@ -148,8 +148,6 @@ fn the_claim_of_a_removed_service_outlasts_a_loss_but_not_a_removal() {
 fn a_move_leaves_no_data_of_a_removed_service_behind() {
     let mut swarm = Swarm::with_database_group();
     swarm.remove_service("db");
-    let refused = swarm.start("data", 2).unwrap_err();
-    assert!(refused.contains("moving \"/srv\" needs feature level 11"), "{refused}");
     swarm.choose("/srv", 2).unwrap();
     swarm.describe(1, vec![copy("data", 11, 1)], &[]);
     let refused = swarm.start("data", 2).unwrap_err();
@@ -260,8 +258,6 @@ fn a_bind_source_is_claimed_like_a_volume() {
     swarm.assert_runs_on(&["app", "reader"], "pi3");
     assert_eq!(swarm.claimed("/srv/app", 3), Some(ClaimedCopy::default()));
     swarm.describe(3, vec![copy("data", 33, 0)], &[]);
-    let refused = swarm.start("data", 2).unwrap_err();
-    assert!(refused.contains("'skep volume release --to pi2 /srv/app'"), "{refused}");
 
     swarm.set_state(3, NodeState::Down);
     swarm.assert_waits("reader", "bind source \"/srv/app/media\" is on pi3, which is down");

@@ -131,13 +131,14 @@ impl Harness {
         let mut out = Vec::new();
         harness.manager.bootstrap(harness.wall(), description(), &mut out);
         harness.handle_outputs(out);
-        harness.step(Input::WorkerJoined {
-            node: NODE,
-            description: description(),
-            feature_level: OLDEST_LEVEL,
-        });
+        harness.join_own_worker();
         harness.text.clear();
         harness
+    }
+
+    fn join_own_worker(&mut self) {
+        let (description, feature_level) = (description(), OLDEST_LEVEL);
+        self.step(Input::WorkerJoined { node: NODE, description, feature_level });
     }
 
     fn wall(&self) -> Now {
@@ -333,12 +334,7 @@ impl Harness {
             ("space", _) => self.disk_full = false,
             ("restart", _) => {
                 self.manager = manager(&self.log, self.hard_state, self.wall());
-                let description = description();
-                self.step(Input::WorkerJoined {
-                    node: NODE,
-                    description,
-                    feature_level: OLDEST_LEVEL,
-                });
+                self.join_own_worker();
             }
             ("deadline", _) => {
                 let left = self.manager.deadline().map(|at| at.since(self.now).0 / 1_000);

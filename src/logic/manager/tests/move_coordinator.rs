@@ -151,7 +151,7 @@ fn a_move_runs_its_operations_in_order_and_leaves_no_timer() {
         (Done, "advance; publish a"),
         (Done, "publish b"),
         (Done, "advance"),
-        (Change(|it| it.swarm.connect(2, &["a", "b"])), "remove a"),
+        (Change(|it| it.swarm.report_published_copies()), "remove a"),
         (Refused, "remove b"),
         (Done, "node pi2: no"),
     ]);

@@ -3,7 +3,7 @@
 use skep_base::id::NodeId;
 use skep_model::problem::Problem;
 use skep_model::standby::{FailureKind, Freshness, Goal, StandbyCommand};
-use skep_model::task::{TaskState, TaskStatus};
+use skep_model::task::TaskState;
 use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::local_data::copy;

@@ -147,7 +147,6 @@ fn a_volume_does_not_move_while_another_of_its_standby_is_missing() {
 
 #[test]
 fn a_standby_needs_claimed_data_and_a_node_that_can_take_over() {
-    assert_refused(Swarm::with_identified_database().add_standby("data", 2, None), "--finalize");
     let mut swarm = Swarm::with_standby(None);
     assert_refused(swarm.add_standby("other", 3, None), "no service stores data in it");
     assert_refused(swarm.add_standby("data", 3, Some(Span::ZERO)), "the failover delay");
@@ -198,6 +197,8 @@ fn a_switchover_waits_until_the_worker_cannot_restart_the_task() {
     let mut swarm = Swarm::with_standby(None);
     let old = swarm.0.task("db.1");
     swarm.begin(Goal::Switchover).unwrap();
+    // The nodes have compared their files.
+    swarm.end_phase().unwrap();
     for state in [TaskState::Running, TaskState::Failed] {
         swarm.report(NodeId::new(1), old.id, state, Vec::new());
         assert_refused(swarm.end_phase(), "service db may still be running");

@@ -41,6 +41,11 @@ impl Leader {
                 Output::Cancel(_) => {}
             }
         }
+        // Every check of the destination passes. `standby_destination` tests those that fail.
+        let check = Action::OnStandby(NodeAction::CheckDestination);
+        if let Some((id, _)) = self.running.take_if(|(_, action)| *action == check) {
+            self.step(Input::Finished { id, result: Ok(<_>::default()) });
+        }
     }
 
     fn finish(&mut self, refusal: Option<&str>) -> Action {
@@ -125,15 +130,6 @@ fn only_a_difference_or_a_full_standby_ends_a_switchover_before_its_last_round()
         let status = leader.coordinator.status(leader.swarm.0.wall().mono).remove(0);
         assert_eq!(status.problem_kind == ContentMismatch, kind == ContentMismatch);
     }
-}
-
-#[test]
-fn a_cluster_below_level_12_stores_no_kind() {
-    let mut swarm = Swarm::with_standby(None);
-    swarm.begin(Goal::Switchover).unwrap();
-    let (step, error, kind) = (swarm.standby().step, "e".into(), FailureKind::Cancelled);
-    swarm.execute(Command::Standby(StandbyCommand::Abort { step, error, kind })).unwrap();
-    assert_eq!((swarm.standby().error.cause.as_str(), swarm.standby().error_kind), ("e", None));
 }
 
 #[test]

@@ -7,6 +7,7 @@ use skep_base::encoding::OLDEST_LEVEL;
 use skep_base::id::{NodeId, TaskId};
 use skep_base::time::Span;
 use skep_model::container::ContainerStanding;
+use skep_model::data_name::DataName;
 use skep_model::node::{Availability, NodeDescription, NodeSpec, NodeState, Role};
 use skep_model::problem::Problem;
 use skep_model::service::sharing::Share;
@@ -18,6 +19,7 @@ use skep_model::volume_copy::Mismatch;
 use skep_model::volume_move::{HISTORY_MAX, MoveCommand, Phase, VolumeMove};
 
 use super::Harness;
+use super::local_data::copy;
 use crate::command::Command;
 use crate::fixture;
 use crate::manager::io::Input;
@@ -70,6 +72,16 @@ impl Swarm {
     /// A worker of this release reports its copies, and the IDs of those that the user removed.
     pub(super) fn describe(&mut self, id: u128, volumes: Vec<NodeVolume>, removed: &[u64]) {
         self.open_session(id, volumes, removed, FEATURE_LEVEL);
+    }
+
+    /// The target of the current move reports the copies that it has published.
+    pub(super) fn report_published_copies(&mut self) {
+        let VolumeMove { volumes, to, .. } = self.current();
+        let published = |name: &DataName| {
+            let claimed = self.0.manager.store().volume(name).copies[&to];
+            copy(name.as_str(), claimed.stamp.id, claimed.generation)
+        };
+        self.describe(to.0.0, volumes.iter().map(published).collect(), &[]);
     }
 
     pub(super) fn set_state(&mut self, id: u128, state: NodeState) {
@@ -249,7 +261,7 @@ fn a_move_switches_the_claims_only_after_the_writer_has_stopped() {
     assert_eq!(swarm.placement("db"), "pi2", "the restart policy does not apply");
     assert!(swarm.cancel().unwrap_err().contains("already in use on pi2"));
     assert_eq!(swarm.step(), Step::Retry("pi2 does not report the volume".into()));
-    swarm.connect(2, &["data"]);
+    swarm.report_published_copies();
     swarm.advance_to(Phase::Completed);
 
     // The volume can return, although pi1 still reports its released copy.
@@ -266,7 +278,7 @@ fn the_history_keeps_a_move_while_its_source_has_the_old_copy() {
     let mut swarm = Swarm::with_database();
     swarm.start("data", 2).unwrap();
     swarm.advance_to(Phase::Published);
-    swarm.connect(2, &["data"]);
+    swarm.report_published_copies();
     let id = swarm.current().id;
     let abort = MoveCommand::Abort { id, phase: Phase::Published, error: "read-only".into() };
     swarm.execute(Command::MoveVolume(abort)).unwrap();
@@ -339,10 +351,8 @@ fn a_move_waits_until_its_service_runs_on_the_target() {
         (
             "it waits for its data after a reboot",
             |_, new| {
-                new.status.set_condition(Condition::AwaitsData {
-                    name: "data".into(),
-                    mismatch: Mismatch::Outdated,
-                });
+                let (name, mismatch) = ("data".into(), Mismatch::Outdated);
+                new.status.set_condition(Condition::AwaitsData { name, mismatch });
                 report(new, Running)
             },
             "starting",

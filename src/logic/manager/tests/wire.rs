@@ -816,7 +816,7 @@ fn level_12_messages() {
     golden.add_command(Command::Standby(add));
     let mut task = sample::task();
     task.spec.container.options.console_size = Some([24, 80]);
-    assert_eq!(task.required_level(), sample::task().required_level(), "older nodes can run it");
+    assert!(task.required_level() < 12, "the field is advisory");
     let entry = sample::entry(vec![Object::Task(Box::new(task)); 2]);
     golden.add("console-size", &entry, codec::encode_entry, codec::decode_entry);
     let [cancel, plain] = [Cancelled, Other].map(|kind| {

@@ -332,7 +332,6 @@ impl Harness {
                     vec![Generic::Count { kind: "gpu".to_owned(), count: 1 }];
             }
             "tty" => node.description.devices = vec!["/dev/ttyUSB0".to_owned()],
-            "level12" => node.description.feature_level = Some(12),
             "label" => _ = node.spec.labels.insert("disk".to_owned(), "ssd".to_owned()),
             "pause" => node.spec.availability = Availability::Pause,
             "drain" => node.spec.availability = Availability::Drain,
@@ -456,7 +455,6 @@ impl Harness {
             "claim" => self.claim(rest),
             "release" => self.release(rest),
             "has" => self.report_volume(rest),
-            "level" => self.set_level(rest.parse().unwrap()),
             "stop" => {
                 let states = self.states.clone();
                 let selects =
@@ -500,12 +498,6 @@ impl Harness {
         let task = self.numbers.iter().find(|(_, it)| it.to_string() == number);
         self.service_state.mark_interrupted(*task.expect("a task of that number").0);
         self.apply_node(node, "ready");
-    }
-
-    fn set_level(&mut self, feature_level: u32) {
-        let mut cluster = self.store.cluster().unwrap().as_ref().clone();
-        cluster.feature_level = feature_level;
-        self.put(Object::Cluster(Box::new(cluster)));
     }
 
     /// `3 failed running`: task 3 failed and its successor runs. Each further state adds a

@@ -129,7 +129,6 @@ fn invariant_history_is_bounded(harness: &Harness) {
 
 fn run_events(service: &str, events: Vec<Event>) -> Harness {
     let mut harness = Harness::new();
-    harness.run("level 2");
     harness.run("nodes a b c");
     harness.run(service);
     for event in events {

@@ -84,7 +84,7 @@ impl Harness {
     /// Schedules the task and returns it with its node and assigned resources.
     fn schedule(&self, task: &Task) -> Result<Task, String> {
         let mut task = task.clone();
-        Overlay::new(&self.nodes(), Wall(0)).place(&mut task)?;
+        Overlay::new(&self.nodes(), Wall(0)).place(&mut task).map_err(|error| error.to_string())?;
         Ok(task)
     }
 }
@@ -453,8 +453,8 @@ fn global_service_is_eligible_on_nodes_not_drained_or_down() {
     let (nodes, mut task) = (harness.nodes(), fixture::task(1, 1));
     let mut overlay = Overlay::new(&nodes, Wall(0));
     assert!(!overlay.is_eligible(NodeId::new(2), &task.spec), "no such node");
-    let text = Err("no suitable node".to_owned());
-    assert_eq!(overlay.place_among(&[NodeId::new(2)], &mut task, &[]), text);
+    let error = overlay.place_among(&[NodeId::new(2)], &mut task, &[]).unwrap_err();
+    assert_eq!(error.to_string(), "no suitable node");
     task.spec.container.devices = vec![device("/dev/ttyUSB0")];
     assert!(!overlay.is_eligible(NodeId::new(1), &task.spec), "a node without the device");
 }

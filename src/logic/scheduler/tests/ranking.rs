@@ -100,7 +100,7 @@ fn a_full_branch_leaves_the_rest_to_the_others() {
         let text = "no suitable node (insufficient resources on 3 nodes)";
         match placed {
             Ok(node) => *counts.entry(node.0.0).or_default() += 1,
-            Err(error) => assert_eq!(error, text),
+            Err(error) => assert_eq!(error.to_string(), text),
         }
     }
     assert_eq!(counts, per_node(&[(1, 3), (2, 100), (3, 100)]));

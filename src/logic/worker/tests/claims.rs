@@ -7,7 +7,7 @@ use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::problem::Problem;
 use skep_model::service::STOP_GRACE;
 use skep_model::service::{Mount, MountKind};
-use skep_model::task::{Task, TaskState, TaskStatus};
+use skep_model::task::{Task, TaskState};
 use skep_model::volume_copy::{ClaimedCopy, Claims, Mismatch};
 
 use super::{config, fence};

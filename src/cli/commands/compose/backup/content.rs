@@ -22,8 +22,6 @@ use crate::context::Context;
 use crate::deploy::spec::{self, SLOT, image_of, key_of};
 use crate::error::{CliError, plain};
 
-/// Why a bind above the folder is left out. The folder itself is still saved.
-
 /// Data of one node that is exported at one instant.
 pub(super) struct Export {
     pub client: Client,
@@ -49,7 +47,7 @@ pub(super) struct Content {
     configuration: Vec<DataName>,
     pub warnings: Vec<Problem>,
     /// The fields of the reasons in `left_out`.
-    /// The bind sources in `left_out` that contain the project's folder.
+    /// The bind sources in `left_out` that contain the project's folder, which is still saved.
     parents_of_folder: Vec<DataName>,
     pub bytes: u64,
 }

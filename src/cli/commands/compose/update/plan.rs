@@ -329,7 +329,7 @@ pub(super) fn check_volumes(
         service.desired.spec = old.clone();
         let mut plan = plan::data::fetch(client, &[service], &<_>::default())?;
         let plan = plan.services.pop().unwrap_or_default();
-        Ok(plan.errors.iter().chain(&plan.warnings).map(|text| text.clone()).collect())
+        Ok(plan.errors.iter().chain(&plan.warnings).cloned().collect())
     };
     let mut paths = client.post_json::<ServiceCheck>("/skep/services/check", new)?.image_volumes;
     let all: ClusterVolumeList = client.get("/skep/volumes")?;

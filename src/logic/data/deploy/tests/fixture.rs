@@ -223,8 +223,10 @@ impl World {
             }
             ["baseline", name, digest] => {
                 let status = self.statuses.get_mut(name).unwrap().get_mut(&node("here").id);
-                status.unwrap().baseline =
-                    Some(Fingerprint { digest: digest.into(), ..<_>::default() });
+                status.unwrap().baseline = Some(Fingerprint {
+                    digest: digest.into(),
+                    entries: [(String::new(), digest.into())].into(),
+                });
             }
             _ => panic!("unknown fact {fact}"),
         }
