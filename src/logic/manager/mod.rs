@@ -375,6 +375,11 @@ impl Manager {
         &self.feed
     }
 
+    /// Frees the changes that all readers of the feed have seen.
+    pub(crate) fn clear_feed(&mut self) {
+        self.feed = Feed::new(&self.committed);
+    }
+
     /// Reconciles every service that changed or whose timer expired. While the disk is full, only
     /// changes that free space are written ([`disk_full`]).
     fn reconcile_services(&mut self, now: Now) {

@@ -156,10 +156,10 @@ impl LocalManager {
         }
     }
 
-    /// Handles the next queued input. If there is none, reports new events and returns false.
+    /// Handles the next queued input. If there is none, reports what has changed and returns false.
     pub(super) fn advance(&mut self, cx: &mut Context<'_>) -> bool {
         let Some(input) = self.inputs.pop_front() else {
-            self.report_events(cx);
+            self.report_changes(cx);
             return false;
         };
         if matches!(input, manager::io::Input::PersistFailed { .. }) {
@@ -220,9 +220,6 @@ impl LocalManager {
         self.dispatch(Dispatch::Tick, cx);
         self.step_moves(volume_moves::io::Input::Tick, cx);
         self.step_standbys(standby::io::Input::Tick, cx);
-        if let Some(dispatcher) = self.dispatcher.as_mut().filter(|_| self.inputs.is_empty()) {
-            dispatcher.log_changes(cx.now.mono, &self.state);
-        }
     }
 
     /// Creates or drops the state that only the leader has. Returns whether that was necessary.
@@ -372,6 +369,15 @@ impl LocalManager {
             }
             Purpose::BestEffort => result.err().iter().for_each(|err| log::warn!("{err}")),
         }
+    }
+
+    /// Lets both readers of the feed catch up, so that it need not keep old objects in memory.
+    fn report_changes(&mut self, cx: &mut Context<'_>) {
+        if let Some(dispatcher) = &mut self.dispatcher {
+            dispatcher.log_changes(cx.now.mono, &self.state);
+        }
+        self.report_events(cx);
+        self.state.clear_feed();
     }
 
     fn report_events(&mut self, cx: &mut Context<'_>) {
