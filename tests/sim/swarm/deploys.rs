@@ -14,7 +14,7 @@ use skep_model::service::{Mount, ServiceSpec};
 use skep_model::volume::ClaimCommand;
 
 use super::World;
-use super::volumes::{compose_labels, declared_path};
+use super::volumes::{declared_path, mark_compose};
 use super::workload::update;
 use crate::random::Stream;
 use crate::trace::trace;
@@ -30,8 +30,8 @@ impl World {
     /// until one is refused.
     pub(super) fn up(&mut self, mut specs: Vec<ServiceSpec>) -> Result<Option<Command>, Refused> {
         for spec in &mut specs {
-            spec.task.container.labels.extend(compose_labels());
-            spec.labels = compose_labels();
+            mark_compose(spec);
+            spec.labels.clone_from(&spec.task.container.labels);
             label::STACK.set(&mut spec.labels, "stack");
         }
         let Some(plan) = self.plan_deploy(&specs) else { return Ok(None) };

@@ -15,7 +15,7 @@ use skep_model::standby::{Goal, Settings, StandbyCommand};
 use skep_model::volume_move::{MoveCommand, Phase};
 
 use super::machine::Machine;
-use super::volumes::{add_data, compose_labels, set_definition, volume_of};
+use super::volumes::{add_data, mark_compose, set_definition, volume_of};
 use super::workload::{restart_only_on_interruption, spec, update};
 use super::{Event, MachineEvent, Scenario, World, standbys};
 use crate::random::Stream;
@@ -154,7 +154,7 @@ impl World {
         let network = NetworkSpec { name: "n0".to_owned(), ..NetworkSpec::default() };
         self.submit(Command::CreateNetwork(Box::new(network)));
         let mut web = spec("web", "run", Mode::Replicated { replicas: 1 }, 0);
-        web.task.container.labels = compose_labels();
+        mark_compose(&mut web);
         let network = self.networks()[0];
         web.task.networks = vec![NetworkAttachment { address: None, network, aliases: Vec::new() }];
         self.held_events = Some(

@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_base::id::NodeId;
 use skep_logic::command::Command;
+use skep_model::compose_labels;
 use skep_model::data_name::DataName;
+use skep_model::kind::ServiceKind;
 use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::ClaimCommand;
@@ -56,9 +58,9 @@ pub(super) fn add_volume(spec: &mut ServiceSpec, number: u64) {
         Mode::Global => PER_NODE.to_owned(),
         Mode::GlobalJob | Mode::ReplicatedJob { .. } => return,
         Mode::Replicated { .. } if number.is_multiple_of(3) => PER_SLOT.to_owned(),
-        // Compose's labels make all replicas share one copy.
+        // All replicas of a Compose service share one copy.
         Mode::Replicated { .. } if number % 5 == 2 => {
-            spec.task.container.labels.extend(compose_labels());
+            mark_compose(spec);
             format!("{SHARED}{number}")
         }
         Mode::Replicated { .. } => {
@@ -75,10 +77,10 @@ pub(super) fn mount(name: String) -> Mount {
     Mount::new("/data".to_owned(), false, kind)
 }
 
-pub(super) fn compose_labels() -> Labels {
-    ["project", "service", "oneoff"]
-        .map(|key| (format!("com.docker.compose.{key}"), String::new()))
-        .into()
+/// Gives a service the kind and the labels that `compose up` writes.
+pub(super) fn mark_compose(spec: &mut ServiceSpec) {
+    spec.task.container.options.kind = ServiceKind::Compose;
+    compose_labels::mark(&mut spec.task.container.labels, "", "", false);
 }
 
 /// The service whose [`IMAGE_PATH`] a volume keeps.

@@ -168,7 +168,7 @@ impl World {
             volumes::add_volume(&mut spec, number);
         } else if self.options.seed.is_multiple_of(3) && !spec.task.networks.is_empty() {
             // With one replica, the task borrows its virtual IP.
-            spec.task.container.labels.extend(volumes::compose_labels());
+            volumes::mark_compose(&mut spec);
         }
         if self.random.one_in(Stream::ServiceSpecs, 4) {
             spec.endpoint.ports.iter_mut().for_each(|port| port.mode = PublishMode::Host);
