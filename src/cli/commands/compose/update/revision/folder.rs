@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _};
+use std::io::{self, BufRead as _, BufReader, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use crate::deploy::select::load_stack;
 use crate::deploy::spec::image_of;
 use crate::error::{CliError, plain, report};
 use crate::images::{has_loaded_tag, inspect, with_tag};
+use crate::input::text_file;
 use crate::json;
 
 const CHECKSUMS_NAME: &str = "SHA256SUMS";
@@ -151,14 +152,12 @@ impl Folder {
 
     fn verify_checksums(&self) -> Result<(), CliError> {
         let path = self.directory.join(CHECKSUMS_NAME);
-        let mut text = String::new();
-        match File::open(&path)
-            .and_then(|it| it.take(CHECKSUMS_BYTES_MAX + 1).read_to_string(&mut text))
-        {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            Err(source) => return Err(CliError::File { path: path.display().to_string(), source }),
-            Ok(_) => {}
-        }
+        let text = match text_file::read(&path.to_string_lossy(), CHECKSUMS_BYTES_MAX) {
+            Err(CliError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
+                return Ok(());
+            }
+            text => text?,
+        };
         let refuse = |cause: String| {
             let problem = Problem::new(format!("{}: {cause}", path.display())).single_line();
             plain(problem.advise("copy the folder again, or renew that file with sha256sum"))
@@ -240,11 +239,8 @@ fn canonical(image: &str) -> Option<String> {
 
 /// The names and checksums in the output of `sha256sum`.
 fn parse_checksums(text: &str) -> Result<impl Iterator<Item = (String, Digest)>, String> {
-    if text.len() as u64 > CHECKSUMS_BYTES_MAX {
-        return Err(format!("the file exceeds {} MiB", CHECKSUMS_BYTES_MAX >> 20));
-    }
     let mut entries = Vec::new();
-    for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+    for (line, number) in text.lines().zip(1..) {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
@@ -340,7 +336,7 @@ mod tests {
     #[test]
     fn checksums_parse_as_each_system_writes_them() {
         let (sum, digest) = ("AB".repeat(32), Digest([0xab; 32]));
-        let text = format!("\u{feff}{sum}  a b.yaml\r\n\n# note\n{sum} *./images/c.tar");
+        let text = format!("{sum}  a b.yaml\r\n\n# note\n{sum} *./images/c.tar");
         let expected = ["a b.yaml", "./images/c.tar"].map(|name| (name.to_owned(), digest));
         assert_eq!(Vec::from_iter(parse_checksums(&text).unwrap()), expected);
         for text in [&sum[..40], &sum, &format!("{}  a", &sum[..62])] {
