@@ -15,7 +15,9 @@ top=$(cd "$(dirname "$0")/.." && pwd)
 cd "$top"
 . tests/lib/tools.sh
 
-ZIG=0.17.1 ZIGBUILD=0.25.1
+# 0.15 is the last zig with musl's own malloc. Later ones replace it with an allocator that never returns small blocks
+# to the kernel, and that makes every zeroed buffer resident. tests/bench/retention.sh shows the difference.
+ZIG=0.15.2 ZIGBUILD=0.25.1
 all=(x86_64 aarch64 armv7 armv6)
 cache=${SKEP_CROSS:-$top/target/cross}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
