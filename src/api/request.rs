@@ -4,6 +4,7 @@ use std::io::Read;
 
 use serde::de::DeserializeOwned;
 use skep_model::engine::task::LOCAL_VIEW_HEADER;
+use skep_model::migration;
 
 use super::errors::ApiError;
 use super::front::{CLUSTER_VIEW_HEADER, FORWARDED_HEADER};
@@ -39,6 +40,11 @@ impl<'a> ApiRequest<'a> {
             .split_once(" level/")
             .and_then(|it| it.1.parse().ok())
             .unwrap_or(0)
+    }
+
+    /// Whether the client is the CLI of release 0.10.0, whose JSON has state in labels.
+    pub(crate) fn needs_level_13(&self) -> bool {
+        self.is_from_skep() && self.client_level() < migration::TYPED_STATE_LEVEL
     }
 
     /// Whether the client sees the cluster as one host. skep's own CLI asks each node itself.
@@ -148,6 +154,9 @@ impl<'a> ApiRequest<'a> {
         }
         if bytes.trim_ascii_start().starts_with(b"[") {
             return Err(ApiError::invalid("invalid JSON: an object is expected, not an array"));
+        }
+        if self.needs_level_13() {
+            return Ok(migration::upgrade_json(&bytes).unwrap_or(bytes));
         }
         Ok(bytes)
     }

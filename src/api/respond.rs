@@ -6,8 +6,8 @@ use serde::Serialize;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_model::engine::system::FEATURE_LEVEL_HEADER;
 use skep_model::engine::{ErrorBody, Warnings};
-use skep_model::error_code;
 use skep_model::problem::Problem;
+use skep_model::{error_code, migration};
 
 use super::errors::ApiError;
 use super::version::API_VERSION;
@@ -79,6 +79,17 @@ impl Reply {
             return Self::empty(200);
         }
         Self::json(&Warnings::new(warnings))
+    }
+
+    /// The reply as the CLI of release 0.10.0 reads it.
+    #[must_use]
+    pub(crate) fn for_level_13(mut self) -> Self {
+        if let Self::Buffered { content_type: JSON, body, .. } = &mut self
+            && let Some(converted) = migration::downgrade_json(body)
+        {
+            *body = converted;
+        }
+        self
     }
 
     /// A stream of JSON values, one per line.

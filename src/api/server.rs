@@ -152,7 +152,13 @@ fn serve(api: &Arc<Api>, mut request: Request) {
         api_request.connection = api_request.header(CONNECTION_HEADER).parse().unwrap_or(0);
         let result =
             api_request.set_target(&url).and_then(|()| handlers::handle(api, &mut api_request));
-        if api_request.is_from_skep() { result } else { result.map_err(ApiError::for_docker) }
+        if api_request.needs_level_13() {
+            result.map(Reply::for_level_13)
+        } else if api_request.is_from_skep() {
+            result
+        } else {
+            result.map_err(ApiError::for_docker)
+        }
     };
     let reply = reply.unwrap_or_else(|error| {
         log::debug!("API: {method} {url}: {} {error}", error.status);

@@ -93,6 +93,17 @@ crate::named_enum! {
 }
 
 impl Condition {
+    #[must_use]
+    pub const fn kind(&self) -> ConditionKind {
+        match self {
+            Self::AwaitsImage => ConditionKind::AwaitsImage,
+            Self::AwaitsData { .. } => ConditionKind::AwaitsData,
+            Self::StoppedLocally => ConditionKind::StoppedLocally,
+            Self::Unhealthy => ConditionKind::Unhealthy,
+            Self::Unfit => ConditionKind::Unfit,
+        }
+    }
+
     /// The status message that users see.
     #[must_use]
     pub const fn message(&self) -> &'static str {
@@ -109,13 +120,9 @@ impl Condition {
 impl TaskStatus {
     #[must_use]
     pub const fn condition_kind(&self) -> ConditionKind {
-        match self.condition {
+        match &self.condition {
             None => ConditionKind::None,
-            Some(Condition::AwaitsImage) => ConditionKind::AwaitsImage,
-            Some(Condition::AwaitsData { .. }) => ConditionKind::AwaitsData,
-            Some(Condition::StoppedLocally) => ConditionKind::StoppedLocally,
-            Some(Condition::Unhealthy) => ConditionKind::Unhealthy,
-            Some(Condition::Unfit) => ConditionKind::Unfit,
+            Some(condition) => condition.kind(),
         }
     }
 

@@ -48,8 +48,7 @@ mod volume_move;
 
 use std::sync::Arc;
 
-use skep_base::encoding::OLDEST_LEVEL;
-use skep_model::migration::TYPED_STATE_LEVEL;
+use skep_base::encoding::{OLDEST_LEVEL, OLDEST_RELEASE};
 
 use super::Api;
 use super::errors::ApiError;
@@ -57,7 +56,7 @@ use super::request::ApiRequest;
 use super::respond::Reply;
 use super::router::{Route, route};
 
-/// Refuses skep's own CLI if it is too old for the route.
+/// Refuses skep's own CLI if it is below [`OLDEST_LEVEL`].
 fn check_client(request: &ApiRequest<'_>, route: &Route<'_>) -> Result<(), ApiError> {
     // The old `skep upgrade` unlocks the new daemon and polls its state, to decide about a rollback.
     let is_exempt = match route {
@@ -65,22 +64,12 @@ fn check_client(request: &ApiRequest<'_>, route: &Route<'_>) -> Result<(), ApiEr
         Route::Upgrade => request.method == "GET",
         _ => false,
     };
-    match route {
-        _ if is_exempt => Ok(()),
-        // An older command would write the plan into labels, where it has no effect.
-        Route::DeployPlan => require_client_level(request, TYPED_STATE_LEVEL),
-        _ => require_client_level(request, OLDEST_LEVEL),
-    }
-}
-
-/// Refuses a request of skep's own CLI if that is below `level`.
-fn require_client_level(request: &ApiRequest<'_>, level: u32) -> Result<(), ApiError> {
-    if !request.is_from_skep() || request.client_level() >= level {
+    if is_exempt || !request.is_from_skep() || request.client_level() >= OLDEST_LEVEL {
         return Ok(());
     }
     Err(ApiError::invalid(format!(
-        "this skep command is too old for the daemon, and would lose settings: install skep {} on \
-         this machine, or use the node's own skep",
+        "this skep command is too old for the daemon, which needs {OLDEST_RELEASE} or later: install \
+         skep {} on this machine",
         env!("CARGO_PKG_VERSION")
     )))
 }
@@ -139,7 +128,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::Service(id) => service::inspect(engine, id, request),
         Route::ServiceCreate => service::create(api, request),
         Route::ServiceUpdate(id) => service::update(api, id, request),
-        Route::ServiceRemove(id) => service::remove(engine, id, request),
+        Route::ServiceRemove(id) => service::remove(engine, id),
         Route::DeployPlan => deploy_plan::plan(engine, request),
         Route::ServiceCheck => service_check::check(api, request),
         Route::MergedLogs => logs::merged_logs(api, request),

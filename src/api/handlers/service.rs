@@ -1,21 +1,18 @@
 //! Service endpoints: list, inspect, create, update, remove.
 
-use skep_base::encoding::{FEATURE_LEVEL, schema};
+use skep_base::encoding::schema::required_level;
 use skep_daemon::engine::Engine;
 use skep_daemon::engine::containers::check_task_spec;
 use skep_logic::command;
 use skep_logic::command::Command;
 use skep_logic::view::View;
 use skep_logic::volume_usage::{problems, start_first_warning};
-use skep_model::deployment::Deployment;
 use skep_model::engine::Created;
 use skep_model::engine::service::{ServiceSpec, ServiceUpdateResponse};
 use skep_model::label;
-use skep_model::migration::TYPED_STATE_LEVEL;
 use skep_model::service::{DataGuards, MountKind, RESTRICT_EGRESS_LEVEL, Service, TaskSpec};
 
 use super::deploy_plan::update_warnings;
-use super::require_client_level;
 use super::{registry_auth, service_adoption, service_data, service_image, service_plan};
 use crate::Api;
 use crate::convert;
@@ -123,10 +120,11 @@ fn preserve_unknown_settings(
         let sent = decode_json(body)?;
         convert::extensions::preserve(requested, &sent, &service.spec, request.version);
         convert::extensions::preserve_addresses(requested, &sent, &service.spec, &view.networks);
-        return Ok(());
-    }
-    require_client_level(request, client_level_for(service))?;
-    if request.client_level() < RESTRICT_EGRESS_LEVEL
+    } else if client_level_for(service) > request.client_level() {
+        return Err(ApiError::invalid(
+            "the service has settings that this older skep command would remove: upgrade it",
+        ));
+    } else if request.client_level() < RESTRICT_EGRESS_LEVEL
         && let Some(container) = &mut requested.task_template.container_spec
     {
         container.allow_link_local = convert::egress::allow_link_local(&service.spec.task);
@@ -188,18 +186,10 @@ pub(super) fn update(
 }
 
 /// `DELETE /services/{id}`.
-pub(super) fn remove(
-    engine: &dyn Engine,
-    name_or_id: &str,
-    request: &ApiRequest<'_>,
-) -> Result<Reply, ApiError> {
+pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, ApiError> {
     let view = engine.view()?;
-    let service = lookup(&view, name_or_id)?;
-    // An older command would not see the service's hooks and binds.
-    if service.spec.deployment != Deployment::default() {
-        require_client_level(request, TYPED_STATE_LEVEL)?;
-    }
-    match engine.command(Command::RemoveService { id: service.id })? {
+    let id = lookup(&view, name_or_id)?.id;
+    match engine.command(Command::RemoveService { id })? {
         command::Reply::Done => Ok(Reply::empty(200)),
         command::Reply::Created { .. } | command::Reply::View(_) => Err(unexpected_reply()),
     }
@@ -230,7 +220,7 @@ fn client_level_for(service: &Service) -> u32 {
     let mut spec = service.spec.clone();
     spec.data_guards = DataGuards::default();
     spec.task.container.options.restrict_egress = false;
-    schema::encode(&spec, FEATURE_LEVEL).map_or(u32::MAX, |encoded| encoded.level)
+    required_level(&spec)
 }
 
 fn unexpected_reply() -> ApiError {

@@ -19,8 +19,7 @@ pub(crate) mod swarm;
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -32,6 +31,7 @@ use skep_model::engine::system::FEATURE_LEVEL_HEADER;
 use skep_model::engine::system::Info;
 use skep_model::engine::task::LOCAL_VIEW_HEADER;
 use skep_model::error_code::{self, ErrorCode};
+use skep_model::migration;
 use skep_model::problem::Problem;
 pub(crate) use skep_os::http_client::Body;
 use skep_os::http_client::{self, SendError};
@@ -60,6 +60,9 @@ const RESPONSE_TIMEOUT_SECS: u64 = 300;
 /// shut down a daemon that may be older.
 const PATHS_OF_ALL_RELEASES: [&str; 2] = ["/version", "/skep/shutdown"];
 
+/// How the paths begin that a daemon never forwards. A forwarded response has another node's headers.
+const PATHS_OF_OWN_DAEMON: [&str; 4] = ["/_ping", "/info", "/nodes", "/services"];
+
 /// A client for one daemon socket.
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -72,10 +75,8 @@ pub(crate) struct Client {
     /// Sends [`LOCAL_VIEW_HEADER`].
     has_local_view: bool,
     leader_wait: Arc<LeaderWait>,
-    /// Whether a response has shown that the daemon's release is supported.
-    is_release_checked: Arc<AtomicBool>,
-    /// See [`Self::require_typed_state`].
-    needs_typed_state: bool,
+    /// Whether the daemon has feature level 13, once one of its own responses has shown that.
+    is_level_13: Arc<OnceLock<bool>>,
 }
 
 /// How a client reaches its daemon.
@@ -134,8 +135,7 @@ impl Client {
             node_prefix: String::new(),
             has_local_view: false,
             leader_wait: Arc::default(),
-            is_release_checked: Arc::default(),
-            needs_typed_state: false,
+            is_level_13: Arc::default(),
         })
     }
 
@@ -171,12 +171,6 @@ impl Client {
 
     pub(crate) const fn has_local_view(&self) -> bool {
         self.has_local_view
-    }
-
-    /// Makes requests for services fail if the daemon keeps the state of projects in labels. The
-    /// commands for projects would not see that state, and the daemon would drop theirs.
-    pub(crate) const fn require_typed_state(&mut self) {
-        self.needs_typed_state = true;
     }
 
     /// Checks that the daemon responds.
@@ -313,19 +307,21 @@ impl Client {
             return self.send_to_any_release(method, target, payload, timeout_secs);
         }
         // An old daemon would perform a write without the settings that it does not know.
-        if method != "GET" && !self.is_release_checked.load(Ordering::Relaxed) {
+        if method != "GET" && self.is_level_13.get().is_none() {
             self.send("GET", "/_ping", Payload::None, timeout_secs)?;
         }
+        let payload = match payload {
+            Payload::Json(json) if self.is_level_13.get() == Some(&true) => {
+                Payload::Json(migration::downgrade_json(&json).unwrap_or(json))
+            }
+            payload => payload,
+        };
         let response = self.send_to_any_release(method, target, payload, timeout_secs)?;
         response.check_release()?;
-        // Another node's response has that node's headers.
-        if self.needs_typed_state
-            && target.starts_with(&self.target("/services"))
-            && self.node_prefix.is_empty()
-        {
-            response.check_typed_state()?;
+        let path = target.trim_prefix(&format!("/v{API_VERSION}"));
+        if PATHS_OF_OWN_DAEMON.iter().any(|start| path.starts_with(start)) {
+            self.is_level_13.get_or_init(|| response.is_level_13());
         }
-        self.is_release_checked.store(true, Ordering::Relaxed);
         Ok(response)
     }
 
@@ -386,14 +382,8 @@ impl Response {
         }
     }
 
-    fn check_typed_state(&self) -> Result<(), CliError> {
-        if self.headers.contains_key(FEATURE_LEVEL_HEADER) {
-            return Ok(());
-        }
-        Err(plain(
-            Problem::new("the daemon is too old for this command")
-                .run("use that node's own skep, or see", "skep help upgrading"),
-        ))
+    fn is_level_13(&self) -> bool {
+        !self.headers.contains_key(FEATURE_LEVEL_HEADER)
     }
 
     /// Turns an error status into an error.
@@ -412,7 +402,14 @@ impl Response {
     }
 
     pub(crate) fn text(self) -> Result<String, CliError> {
-        self.error_for_status()?.read_text()
+        let mut response = self.error_for_status()?;
+        let text = response.read_text()?;
+        if response.is_level_13()
+            && let Some(converted) = migration::upgrade_json(text.as_bytes())
+        {
+            return Ok(String::from_utf8_lossy_owned(converted));
+        }
+        Ok(text)
     }
 
     fn read_text(&mut self) -> Result<String, CliError> {

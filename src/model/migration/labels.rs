@@ -94,7 +94,7 @@ impl Upgrade for Annotations {
     }
 }
 
-fn upgrade_container(container: &mut ContainerSpec, service_labels: &mut Labels) {
+pub(super) fn upgrade_container(container: &mut ContainerSpec, service_labels: &mut Labels) {
     let ContainerSpec { labels, options, .. } = container;
     options.kind = kind(labels, take(service_labels, &STANDALONE).is_some());
     options.name = take_text(labels, &label::CONTAINER_NAME);
@@ -103,7 +103,7 @@ fn upgrade_container(container: &mut ContainerSpec, service_labels: &mut Labels)
 }
 
 /// Docker Compose's own labels marked the kind. They stay, for the tools that read them.
-fn kind(labels: &Labels, is_standalone: bool) -> ServiceKind {
+pub(super) fn kind(labels: &Labels, is_standalone: bool) -> ServiceKind {
     if !has_compose_labels(labels) {
         return ServiceKind::Swarm;
     }
@@ -111,7 +111,7 @@ fn kind(labels: &Labels, is_standalone: bool) -> ServiceKind {
     ServiceKind::with_compose_defaults(is_one_off, is_standalone)
 }
 
-fn take_deployment(labels: &mut Labels) -> Deployment {
+pub(super) fn take_deployment(labels: &mut Labels) -> Deployment {
     Deployment {
         auto_remove: take(labels, &AUTO_REMOVE).is_some(),
         await_client: take(labels, &AWAIT_CLIENT),
@@ -136,7 +136,7 @@ fn take_deployment(labels: &mut Labels) -> Deployment {
     }
 }
 
-fn take<T: Value>(labels: &mut Labels, label: &Label<T>) -> Option<T> {
+pub(super) fn take<T: Value>(labels: &mut Labels, label: &Label<T>) -> Option<T> {
     let value = label.get(labels)?;
     label.remove(labels);
     Some(value)

@@ -3,22 +3,29 @@
 //!
 //! A value is written in that form only if it reads back unchanged. Otherwise it needs level 14. An
 //! example is a service with a user's label that release 0.10.0 would take for its own state.
+//!
+//! The `skep` command and its daemon may differ by a release too. The newer one then converts the JSON
+//! of requests and responses with [`upgrade_json`] and [`downgrade_json`].
 
 use std::fmt::Display;
 use std::mem::take;
 
-use serde::Serializer;
+use serde::de::DeserializeOwned;
+use serde::{Serialize, Serializer};
+use serde_json::Value as Json;
 use skep_base::encoding::schema::{self, Target};
 
 use super::labels::{self, Checksum, Hooks, Present};
-use super::messages::{HELD, HOLDS};
+use super::messages::{self, HELD, HOLDS};
 use super::{TYPED_STATE_LEVEL, Upgrade};
 use crate::deployment::{DataPlan, Deployment};
+use crate::engine::deployment as json;
 use crate::label::{self, Label, Value};
 use crate::payload::Annotations;
 use crate::problem::Problem;
 use crate::project_record::RemovedService;
 use crate::service::{ContainerSpec, Labels, ServiceSpec, UpdateStatus};
+use crate::status::Condition;
 use crate::task::{Task, TaskStatus};
 
 /// The inverse of [`Upgrade`].
@@ -196,5 +203,179 @@ fn put_text(labels: &mut Labels, label: &Label<String>, text: &str) {
 fn put_list(labels: &mut Labels, prefix: &str, items: &[impl Display]) {
     for (number, item) in items.iter().enumerate() {
         labels.insert(format!("{prefix}{number}"), item.to_string());
+    }
+}
+
+type Object = serde_json::Map<String, Json>;
+
+/// Converts the JSON that a program of level 13 has sent. Returns `None` if nothing changes.
+#[must_use]
+pub fn upgrade_json(text: &[u8]) -> Option<Vec<u8>> {
+    convert_json(text, &|object| {
+        convert_specs(object, upgrade_json_container);
+        upgrade_object(object);
+        upgrade_statuses(object);
+    })
+}
+
+/// Converts JSON for a program of level 13. Returns `None` if nothing changes.
+#[must_use]
+pub fn downgrade_json(text: &[u8]) -> Option<Vec<u8>> {
+    convert_json(text, &|object| {
+        convert_specs(object, downgrade_json_container);
+        downgrade_object(object);
+    })
+}
+
+fn convert_json(text: &[u8], convert: &dyn Fn(&mut Object)) -> Option<Vec<u8>> {
+    let original: Json = serde_json::from_slice(text).ok()?;
+    let mut converted = original.clone();
+    visit_objects(&mut converted, convert);
+    if converted == original { None } else { serde_json::to_vec(&converted).ok() }
+}
+
+/// Visits an object before those inside it.
+fn visit_objects(value: &mut Json, visit: &dyn Fn(&mut Object)) {
+    match value {
+        Json::Array(items) => items.iter_mut().for_each(|item| visit_objects(item, visit)),
+        Json::Object(object) => {
+            visit(object);
+            object.values_mut().for_each(|field| visit_objects(field, visit));
+        }
+        _ => {}
+    }
+}
+
+/// Converts the container of a service spec, of a task, or of the check of a spec.
+fn convert_specs(object: &mut Object, convert: fn(&mut Object, &mut Labels)) {
+    let mut labels: Labels = field(object, "Labels");
+    if let Some(container) = child(object, &["TaskTemplate", "ContainerSpec"]) {
+        convert(container, &mut labels);
+        object.insert("Labels".to_owned(), Json::from_iter(labels));
+    }
+    // A task's JSON lacks the labels of its service.
+    if let Some(container) = child(object, &["Spec", "ContainerSpec"]) {
+        convert(container, &mut Labels::new());
+    }
+    let mut labels = child(object, &["Spec"]).map_or_default(|spec| field(spec, "Labels"));
+    if let Some(container) = child(object, &["NormalisedContainer"]) {
+        convert(container, &mut labels);
+    }
+}
+
+fn upgrade_json_container(object: &mut Object, service_labels: &mut Labels) {
+    let mut container = ContainerSpec { labels: field(object, "Labels"), ..Default::default() };
+    let service_kind = labels::kind(service_labels, labels::STANDALONE.is_set(service_labels));
+    labels::upgrade_container(&mut container, service_labels);
+    // The container of a removed service has only an image.
+    if object.keys().all(|key| key == "Image") {
+        container.options.kind = service_kind;
+    }
+    set_field(object, "Labels", &container.labels);
+    set_field(object, "Kind", &container.options.kind);
+    set_field(object, "Name", &container.options.name);
+    set_field(object, "Expose", &container.options.expose);
+    set_field(object, "Recreations", &container.options.recreations);
+}
+
+fn downgrade_json_container(object: &mut Object, service_labels: &mut Labels) {
+    let mut container = ContainerSpec { labels: field(object, "Labels"), ..Default::default() };
+    container.options.kind = take_field(object, "Kind");
+    container.options.name = take_field(object, "Name");
+    container.options.expose = take_field(object, "Expose");
+    container.options.recreations = take_field(object, "Recreations");
+    downgrade_container(&mut container, service_labels);
+    set_field(object, "Labels", &container.labels);
+}
+
+/// Converts a service spec, the spec of a secret or config, or the plan of a deploy.
+fn upgrade_object(object: &mut Object) {
+    let mut labels: Labels = field(object, "Labels");
+    if child(object, &["TaskTemplate"]).is_some() {
+        let mut deployment = json::Deployment::from(labels::take_deployment(&mut labels));
+        deployment.restored = labels::take(&mut labels, &labels::RESTORED);
+        set_field(object, "Deployment", &deployment);
+        object.insert("Labels".to_owned(), Json::from_iter(labels));
+    } else if let Some(first) = labels.remove(labels::VERSION_OF.name) {
+        set_field(object, "VersionOf", &first);
+        object.insert("Labels".to_owned(), Json::from_iter(labels));
+    } else if is_service_plan(object) {
+        let data = labels::take_deployment(&mut take_field(object, "Labels")).data;
+        set_field(object, "Data", &json::DataPlan::from(data));
+    }
+}
+
+fn downgrade_object(object: &mut Object) {
+    let mut labels: Labels = field(object, "Labels");
+    if child(object, &["TaskTemplate"]).is_some() {
+        let mut deployment: json::Deployment = take_field(object, "Deployment");
+        put(&mut labels, &labels::RESTORED, deployment.restored.take());
+        put_deployment(&mut labels, deployment.try_into().unwrap_or_default());
+    } else if object.contains_key("VersionOf") && object.contains_key("Labels") {
+        put_text(&mut labels, &labels::VERSION_OF, &take_field::<String>(object, "VersionOf"));
+    } else if is_service_plan(object) {
+        let data = take_field::<json::DataPlan>(object, "Data").try_into().unwrap_or_default();
+        put_deployment(&mut labels, Deployment { data, ..Deployment::default() });
+    } else {
+        return;
+    }
+    object.insert("Labels".to_owned(), Json::from_iter(labels));
+}
+
+/// Whether the object is a [`crate::engine::deploy::ServiceDataPlan`].
+fn is_service_plan(object: &Object) -> bool {
+    object.get("WrittenData").is_some_and(Json::is_array)
+}
+
+/// Adds the fields that level 13 has only as messages. A response of level 14 keeps those messages.
+fn upgrade_statuses(object: &mut Object) {
+    if let Some(object) = child(object, &["UpdateStatus"]) {
+        let (state, message) = (field(object, "State"), field(object, "Message"));
+        let mut status = UpdateStatus { state, message, ..UpdateStatus::default() };
+        status.upgrade();
+        set_field(object, "Held", &status.hold.is_some());
+        set_field(object, "FailedTaskID", &status.failed_task.map(|task| task.to_string()));
+    }
+    let is_task = object.contains_key("DesiredState");
+    if let Some(object) = child(object, &["Status"]) {
+        let message: String = field(object, "Message");
+        if is_task {
+            let (state, err) =
+                (field(object, "State"), Problem::new(field::<String>(object, "Err")));
+            // The API appends the progress to the message of a pull.
+            let pull = Condition::AwaitsImage.message();
+            let message = if message.starts_with(pull) { pull.to_owned() } else { message };
+            let condition = messages::condition(state, &message, &err);
+            set_field(object, "Condition", &condition.map_or_default(|it| it.kind()));
+        } else {
+            set_field(object, "OutboundOnly", &message.starts_with("outbound-only"));
+        }
+    }
+    // Each of these warnings begins with `service NAME`.
+    let warnings: Vec<String> = field(object, "ServiceWarnings");
+    let names = warnings.iter().map(|text| text.split([' ', ':']).nth(1).unwrap_or_default());
+    set_field(object, "WarnedServices", &Vec::from_iter(names));
+}
+
+fn child<'a>(object: &'a mut Object, path: &[&str]) -> Option<&'a mut Object> {
+    path.iter().try_fold(object, |object, key| object.get_mut(*key)?.as_object_mut())
+}
+
+fn field<T: DeserializeOwned + Default>(object: &Object, key: &str) -> T {
+    object.get(key).and_then(|value| T::deserialize(value).ok()).unwrap_or_default()
+}
+
+fn take_field<T: DeserializeOwned + Default>(object: &mut Object, key: &str) -> T {
+    let value = field(object, key);
+    object.remove(key);
+    value
+}
+
+/// The API omits a default value.
+fn set_field<T: Serialize + Default + PartialEq>(object: &mut Object, key: &str, value: &T) {
+    if *value == T::default() {
+        object.remove(key);
+    } else {
+        object.insert(key.to_owned(), serde_json::to_value(value).unwrap_or_default());
     }
 }

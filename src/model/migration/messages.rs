@@ -2,6 +2,7 @@
 //! file reads them from those texts, which are therefore frozen here.
 
 use super::Upgrade;
+use crate::problem::Problem;
 use crate::service::{UpdateState, UpdateStatus};
 use crate::standby::{FailureKind, Standby};
 use crate::status::{Condition, Hold};
@@ -42,18 +43,20 @@ impl Upgrade for UpdateStatus {
 
 impl Upgrade for TaskStatus {
     fn upgrade(&mut self) {
-        self.condition = match self.message.as_str() {
-            _ if self.err.cause == "assigned node no longer meets constraints" => {
-                Some(Condition::Unfit)
-            }
-            // An orphaned task keeps its last message.
-            _ if self.state.is_terminal() => None,
-            "pulling the image" => Some(Condition::AwaitsImage),
-            "waiting for its data" => Some(awaited_data(&self.err.to_string())),
-            "stopped on its node" => Some(Condition::StoppedLocally),
-            "unhealthy" if self.state == TaskState::Running => Some(Condition::Unhealthy),
-            _ => None,
-        };
+        self.condition = condition(self.state, &self.message, &self.err);
+    }
+}
+
+pub(super) fn condition(state: TaskState, message: &str, err: &Problem) -> Option<Condition> {
+    match message {
+        _ if err.cause == "assigned node no longer meets constraints" => Some(Condition::Unfit),
+        // An orphaned task keeps its last message.
+        _ if state.is_terminal() => None,
+        "pulling the image" => Some(Condition::AwaitsImage),
+        "waiting for its data" => Some(awaited_data(&err.to_string())),
+        "stopped on its node" => Some(Condition::StoppedLocally),
+        "unhealthy" if state == TaskState::Running => Some(Condition::Unhealthy),
+        _ => None,
     }
 }
 

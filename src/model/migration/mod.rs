@@ -23,6 +23,7 @@ mod tests;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_base::encoding::schema;
 
+pub use self::level_13::{downgrade_json, upgrade_json};
 pub(crate) use self::messages::upgrade_standby;
 pub(crate) use self::resources::upgrade_dispatcher;
 pub use self::resources::{image_path_of_early_claim, raised_resource};

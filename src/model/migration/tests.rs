@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use skep_base::encoding::FEATURE_LEVEL;
 use skep_base::time::{Span, Wall};
 
@@ -276,4 +277,91 @@ fn an_error_is_stored_once_from_level_14() {
 fn the_refusal_of_an_older_leader_loses_its_rpc_status() {
     let sent = postcard::to_vec("rpc error: code = AlreadyExists desc = db exists").unwrap();
     assert_eq!(schema::decode(&sent, schema::BASE_LEVEL), Some(Problem::new("db exists")));
+}
+
+fn converted(convert: fn(&[u8]) -> Option<Vec<u8>>, json: &serde_json::Value) -> serde_json::Value {
+    let text = convert(json.to_string().as_bytes());
+    text.map_or_else(|| json.clone(), |text| serde_json::from_slice(&text).unwrap())
+}
+
+#[test]
+fn json_converts_in_both_directions() {
+    let compose = labels(&format!("{COMPOSE} com.docker.compose.oneoff=False"));
+    let mut container_labels = compose.clone();
+    container_labels.extend(labels("skep.container_name=db skep.expose=80 skep.recreated=2"));
+    let old_container = json!({"Image": "a", "Labels": container_labels});
+    let container = |kind| {
+        json!({"Image": "a", "Labels": compose, "Kind": kind, "Name": "db", "Expose": ["80"],
+            "Recreations": 2})
+    };
+    let old_spec = json!({"Labels": labels(&format!("team=a skep.standalone=true {DEPLOYMENT}")),
+        "TaskTemplate": {"ContainerSpec": old_container}});
+    let spec = json!({"Labels": {"team": "a"},
+        "TaskTemplate": {"ContainerSpec": container("standalone")},
+        "Deployment": crate::engine::deployment::Deployment::from(fixture::deployment())});
+    let mut restored = compose.clone();
+    restored.extend(labels("skep.restored=shared-tag"));
+    for (released, typed) in [
+        (
+            json!([{"Spec": old_spec, "PreviousSpec": old_spec}]),
+            json!([{"Spec": spec, "PreviousSpec": spec}]),
+        ),
+        (
+            json!({"Spec": old_spec, "NormalisedContainer": old_container}),
+            json!({"Spec": spec, "NormalisedContainer": container("standalone")}),
+        ),
+        (
+            json!({"Spec": {"ContainerSpec": old_container}}),
+            json!({"Spec": {"ContainerSpec": container("compose")}}),
+        ),
+        (
+            json!({"Labels": restored, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}}),
+            json!({"Labels": compose, "Deployment": {"Restored": "shared"},
+                "TaskTemplate": {"ContainerSpec": {"Image": "a", "Kind": "compose"}}}),
+        ),
+        (
+            json!({"Name": "a_2", "Labels": {"skep.stack.version-of": "a"}, "Data": "YQ=="}),
+            json!({"Name": "a_2", "Labels": {}, "VersionOf": "a", "Data": "YQ=="}),
+        ),
+        (
+            json!({"Services": [{"WrittenData": [], "Labels": {"skep.data.bind.0": "/a"}}]}),
+            json!({"Services": [{"WrittenData": [], "Data": {"Binds": ["/a"]}}]}),
+        ),
+    ] {
+        assert_eq!(converted(upgrade_json, &released), typed);
+        assert_eq!(converted(downgrade_json, &typed), released);
+    }
+}
+
+#[test]
+fn json_statuses_get_the_fields_of_their_messages() {
+    let task = |state, message| json!({"DesiredState": "running", "Status": {"State": state, "Message": message}});
+    let update = |message: &str| json!({"UpdateStatus": {"State": "paused", "Message": message}});
+    let failed = fixture::task().id.to_string();
+    for (released, pointer, expected) in [
+        (task("preparing", "pulling the image: 3 MB"), "/Status/Condition", json!("awaits-image")),
+        (task("preparing", "waiting for its data"), "/Status/Condition", json!("awaits-data")),
+        (update("held after a restore: two copies"), "/UpdateStatus/Held", json!(true)),
+        (update(&format!("failure of task {failed}")), "/UpdateStatus/FailedTaskID", json!(failed)),
+        (
+            json!({"Status": {"Message": "outbound-only, relayed"}}),
+            "/Status/OutboundOnly",
+            json!(true),
+        ),
+        (json!({"ServiceWarnings": ["service db: it waits"]}), "/WarnedServices", json!(["db"])),
+    ] {
+        assert_eq!(
+            converted(upgrade_json, &released).pointer(pointer),
+            Some(&expected),
+            "{released}"
+        );
+    }
+}
+
+#[test]
+fn json_without_state_keeps_its_bytes() {
+    for text in [r#"{"Name": "a", "Labels": {"TaskTemplate": "b", "WrittenData": "c"}}"#, "OK", ""]
+    {
+        assert_eq!((upgrade_json(text.as_bytes()), downgrade_json(text.as_bytes())), (None, None));
+    }
 }

@@ -19,6 +19,7 @@ fn an_error_has_its_cause_remedy_and_names_beside_the_message() {
             "Separator": ": ",
             "Remedy": [{"Text": "see", "Command": "skep volume move --list", "IsPasteable": true}],
             "Names": ["db"],
+            "Field": "message",
         }],
     });
     assert_eq!(error_body("DELETE /skep/volume-moves/db"), expected);

@@ -33,7 +33,9 @@ fn assert_blank(node: &Node) {
     assert_eq!(node.info()["Swarm"]["LocalNodeState"], "inactive");
     for dir in ["node", "raft"] {
         let files = fs::read_dir(node.data_root().join(dir)).into_iter().flatten();
-        let names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
+        let mut names: Vec<_> = files.map(|file| file.unwrap().file_name()).collect();
+        // Every daemon records its release, also outside a swarm.
+        names.retain(|name| name != "daemon-level");
         assert!(names.is_empty(), "{dir}: {names:?}");
     }
 }

@@ -165,6 +165,7 @@ fn json_names_each_subject_once_and_needs_no_quorum() {
     cluster["usage"]["DiskAvailable"] = 5.into();
     cluster["check"]["ServiceWarnings"] =
         json!(["service web: its last run failed: retry with 'skep service run web'"]);
+    cluster["check"]["WarnedServices"] = json!(["web"]);
     cluster["check"]["Standbys"] = json!([{"Name": "/srv/data", "State": "behind"}]);
     let found = problems(&serve(&cluster));
     let subjects: Value = found.iter().map(|row| row["Subjects"].clone()).collect();

@@ -65,9 +65,10 @@ fn ps_shows_the_running_task_the_cause_and_the_next_try() {
 fn a_paused_update_prints_the_error_of_the_failed_task() {
     let error = "No such image: db:2: cannot write /a: no space left on device";
     let message = "update paused due to failure or early termination of task t2";
+    let status = json!({"State": "paused", "Message": message, "FailedTaskID": "t2"});
     let mock = Mock::start(vec![
         ("POST /v1.51/services/s1", ok(json!({}))),
-        ("GET /v1.51/services/", ok(service(1, &json!({"State": "paused", "Message": message})))),
+        ("GET /v1.51/services/", ok(service(1, &status))),
         ("GET /v1.51/tasks/t2", ok(task("t2", 1, "shutdown", "rejected", error, 1))),
         ("GET /v1.51/tasks", ok(json!([]))),
         ("GET /v1.51/nodes", ok(json!([]))),

@@ -7,6 +7,9 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use skep_base::encoding::FEATURE_LEVEL;
+use skep_model::engine::system::FEATURE_LEVEL_HEADER;
+
 /// One request as it arrived.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
@@ -163,7 +166,8 @@ fn write_response(out: &mut UnixStream, response: &Response) -> std::io::Result<
     match response {
         Response::Json(status, body) => write!(
             out,
-            "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            "HTTP/1.1 {status} X\r\n{FEATURE_LEVEL_HEADER}: {FEATURE_LEVEL}\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         ),
         Response::Chunks(bytes) => {

@@ -53,7 +53,7 @@ fn create_sends_every_subnet() {
 
 #[test]
 fn missing_or_used_network_is_reported() {
-    let used = "rpc error: code = FailedPrecondition desc = network qo0 is in use by service qm6";
+    let used = "network qo0 is in use by service qm6";
     let mock = Mock::start(vec![
         ("GET /v1.51/networks/ov1?verbose=true", ok(json!({"Name": "ov1", "Services": {}}))),
         ("GET /v1.51/networks/ov", ok(json!({"Name": "ov1"}))),

@@ -18,7 +18,8 @@ fn a_label_changes_no_state() {
     node.ok(&Vec::from_iter(create.split_whitespace()));
     node.wait("the job's end", || node.tasks("job", "complete").pop());
     assert!(node.ok(&["service", "logs", "job"]).contains("done"));
-    assert!(node.ok(&["ps", "-a", "--format", "{{.Names}}"]).starts_with("job.0."));
+    let names = node.ok(&["ps", "-a", "--format", "{{.Names}}"]);
+    assert!(names.starts_with("job.0."), "{names}");
     assert_eq!(node.ok(&["ps", "-aq", "--filter", "name=other"]), "");
     let spec = &node.api("/services/job")["Spec"];
     assert_eq!(spec["Labels"]["skep.auto-remove"], "true");
@@ -47,7 +48,8 @@ fn an_update_by_docker_keeps_what_a_deploy_has_recorded() {
     let task = node.wait_running("app_db", 1)[0]["ID"].clone();
     let before = node.api("/services/app_db")["Spec"].clone();
     let labels = before["Labels"].as_object().unwrap();
-    assert!(labels.keys().all(|key| key.starts_with("com.docker.")), "{labels:?}");
+    let is_known = |key: &str| key.starts_with("com.docker.") || key.starts_with("skep.update.");
+    assert!(labels.keys().all(|key| is_known(key)), "{labels:?}");
     assert_eq!(before["Deployment"]["Data"]["Binds"], json!([node.dir.join("data")]));
 
     Docker::on(node).ok(&["service", "update", "-d", "--label-add", "team=a", "app_db"]);

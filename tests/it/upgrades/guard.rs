@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use serde_json::json;
 use skep_host::install::DIRECT_UPGRADE_FILE;
 
 use super::released_data::{
@@ -15,6 +16,7 @@ use super::released_data::{
 };
 use crate::backups::cluster_file::with_passphrase;
 use crate::node::{Node, SKEP, run_checked};
+use crate::services::readback::assert_contains;
 
 fn with_recording(archive: &str, test: impl FnOnce(Node) + Send) {
     with_stopped_node(|dir| unpack(archive, dir), test);
@@ -166,4 +168,31 @@ fn the_api_serves_an_old_command_only_what_its_upgrade_needs() {
         }
     }
     assert!(get("skep/0.10.0 level/13", "/services").starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn the_command_of_0_10_reads_and_writes_state_as_labels() {
+    let node = Node::swarm();
+    let call = |path: &str, body: &[&str]| -> serde_json::Value {
+        let mut curl = node.command("curl");
+        curl.args(["-sf", "-A", "skep/0.10.0 level/13", "--unix-socket"]).arg(node.socket());
+        curl.args(["-H", "Content-Type: application/json"]).args(body);
+        serde_json::from_slice(&run_checked(curl.arg(format!("http://localhost{path}"))).stdout)
+            .unwrap()
+    };
+    let spec = json!({
+        "Name": "db",
+        "Labels": {"team": "a", "skep.pre_stop": r#"[{"Cmd":["sync"]}]"#},
+        "TaskTemplate": {"ContainerSpec": {"Image": "busybox:test", "Labels": {"skep.expose": "80"}}},
+        "Mode": {"Replicated": {"Replicas": 0}},
+    });
+    call("/services/create", &["-d", &spec.to_string()]);
+    let typed = json!({
+        "Deployment": {"PreStop": [{"Cmd": ["sync"]}]},
+        "TaskTemplate": {"ContainerSpec": {"Expose": ["80"]}},
+    });
+    let stored = &node.api("/services/db")["Spec"];
+    assert_contains(stored, &typed, "db");
+    assert_eq!(stored["Labels"], json!({"team": "a"}));
+    assert_contains(&call("/services/db", &[])["Spec"], &spec, "db");
 }

@@ -81,8 +81,10 @@ fn extract(archive: &str, dir: &Path) {
 
 /// The API's responses at the time of the recording, by path.
 fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
-    let mut recorded: Value =
-        serde_json::from_slice(&fs::read(node.dir.join("responses.json")).unwrap()).unwrap();
+    let text = fs::read(node.dir.join("responses.json")).unwrap();
+    // The state that those releases had in labels is now in fields.
+    let text = skep_model::migration::upgrade_json(&text).unwrap_or(text);
+    let mut recorded: Value = serde_json::from_slice(&text).unwrap();
     recorded.as_object_mut().unwrap().values_mut().for_each(apply_source_default);
     // The raise of an older store's feature level is an update of the cluster object.
     if let Some(swarm) = recorded["/swarm"].as_object_mut()

@@ -38,7 +38,6 @@ use crate::parse::value;
 
 /// Runs a `compose` command.
 pub(crate) fn run(args: Compose, ctx: &mut Context) -> Result<(), CliError> {
-    ctx.client.require_typed_state();
     let files = LoadOptions {
         files: args.file,
         name: args.project_name.filter(|name| !name.is_empty()),

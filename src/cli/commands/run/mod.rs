@@ -35,7 +35,6 @@ const NOT_STARTED: u8 = 125;
 const PROJECT_NAME_BYTES_MAX: usize = 40;
 
 pub(super) fn create(args: &Create, ctx: &mut Context) -> Result<(), CliError> {
-    ctx.client.require_typed_state();
     let project = project_name(&args.flags);
     let service = write(ctx, &project, &args.flags, &args.words, &|it| {
         it.spec.stopped = true;
@@ -47,7 +46,6 @@ pub(super) fn create(args: &Create, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 pub(super) fn run(args: &Run, ctx: &mut Context) -> Result<(), CliError> {
-    ctx.client.require_typed_state();
     let service = write_for_run(args, ctx).map_err(|error| fail(error, NOT_STARTED))?;
     let session = Session {
         detach: args.detach,

@@ -12,7 +12,6 @@ use crate::error::CliError;
 
 /// Runs a `stack` command.
 pub(crate) fn run(command: StackCommand, ctx: &mut Context) -> Result<(), CliError> {
-    ctx.client.require_typed_state();
     match command {
         StackCommand::Config(args) => config::run(args, ctx),
         StackCommand::Deploy(args) => deploy::run(&args, ctx),
