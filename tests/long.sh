@@ -210,16 +210,19 @@ static_binary() {
   install -D "$1"/dist/skep-*-"$(uname -m)" "$top/target/long/$2/skep" && echo "$top/target/long/$2/skep"
 }
 
-# Runs one benchmark, against its peer or release 0.6.0. SKEP and BASELINE name binaries that are already built.
+# Runs one benchmark, against its peer or an earlier release. SKEP and BASELINE name binaries that are already built.
 run_benchmark() {
   if [ "$1" = reboot ]; then
     TIME_BUDGETS=1 cargo_test --quiet --release --test it -- --nocapture after_a_reboot
     return
   fi
-  if [[ -z ${BASELINE:-} && $1 = @(services|swarm) ]]; then
-    mkdir -p target/released/static
-    git archive c287b62e | tar -x -C target/released/static
-    BASELINE=$(static_binary target/released/static baseline)
+  # Releases 0.10.0 and 0.6.0.
+  local -A baselines=([services]=8d3888f2 [swarm]=c287b62e)
+  local commit=${baselines[$1]:-}
+  if [[ -z ${BASELINE:-} && -n $commit ]]; then
+    mkdir -p "target/released/static-$commit"
+    git archive "$commit" | tar -x -C "target/released/static-$commit"
+    BASELINE=$(static_binary "target/released/static-$commit" "baseline-$commit")
   fi
   SKEP=${SKEP:-$(static_binary . current)}
   export SKEP BASELINE

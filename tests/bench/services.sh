@@ -2,7 +2,7 @@
 # Redis and PostgreSQL by their service's name, against the task's own address on the same node, and
 # from another node against a baseline binary. Each round runs every case in turn.
 #   usage: sudo tests/bench/services.sh [local|remote]…    (default: both)
-#   ROUNDS=9, SECONDS_EACH=1, SKEP=path skips the release build; `remote` needs BASELINE=path of release 0.6.0.
+#   ROUNDS=9, SECONDS_EACH=1, SKEP=path skips the release build; `remote` needs BASELINE=path of release 0.10.0.
 #
 # The clients are redis-benchmark and read-only pgbench, in a task's network. Across nodes, another
 # scheduling policy or CPU affinity for the proxies makes no difference beyond the noise.
@@ -11,7 +11,7 @@ set -euo pipefail
 . "$(dirname "$0")/../lib/nodes.sh"
 . tests/lib/budgets.sh
 [ $# -gt 0 ] || set -- local remote
-[[ " $* " != *' remote '* || -x ${BASELINE:-} ]] || die "set BASELINE to a release build of 0.6.0, or run only 'local'"
+[[ " $* " != *' remote '* || -x ${BASELINE:-} ]] || die "set BASELINE to a release build of 0.10.0, or run only 'local'"
 need_packages redis-server:redis-server redis-benchmark:redis-tools
 need_skep release
 . tests/long/lib/postgres.sh
@@ -85,14 +85,16 @@ serve_remote() {
 }
 
 measure_remote() {
-  local baseline input owner
+  local baseline input owner connections
   coproc { SKEP=$BASELINE exec tests/bench/services.sh serve; }
   input=${COPROC[1]} owner=$!
   read -ra baseline -u "${COPROC[0]}" || die "the baseline's cluster did not start"
   start_nodes 2
   deploy 2
-  compare "redis with 1 client on another node, against the baseline" 0.9 redis 1 \
-    "$client" "$(virtual_ip redis)" "${baseline[@]}"
+  for connections in 1 50; do
+    compare "redis with $connections clients on another node, against the baseline" 1 redis "$connections" \
+      "$client" "$(virtual_ip redis)" "${baseline[@]}"
+  done
   stop_nodes
   echo >&"$input"
   wait "$owner"
