@@ -22,6 +22,9 @@ const PRIVILEGES_SINCE: ApiVersion = ApiVersion(44);
 /// The API version that added `TmpfsOptions.Options`.
 const TMPFS_OPTIONS_SINCE: ApiVersion = ApiVersion(46);
 
+/// The version that added `CreateMountpoint` to bind mounts.
+const CREATE_MOUNTPOINT_SINCE: ApiVersion = ApiVersion(42);
+
 /// Ways to pair a requested port with a current one, best first. A port keeps its extensions as
 /// long as one of its two numbers stays, so renumbering it does not lift an address restriction.
 const PAIRINGS: [fn(&PortConfig, &PortConfig) -> bool; 4] = [
@@ -114,11 +117,24 @@ pub(crate) fn preserve_addresses(
 
 /// Keeps the fields that Docker added after the client's API version.
 fn preserve_newer_fields(new: &mut ContainerSpec, old: &ContainerSpec, version: ApiVersion) {
-    if let Some(old) = old.privileges.clone().filter(|_| version < PRIVILEGES_SINCE) {
+    if version < PRIVILEGES_SINCE
+        && let Some(old) = old.privileges.clone()
+    {
         let new = new.privileges.get_or_insert_default();
         new.seccomp = new.seccomp.take().or(old.seccomp);
         new.app_armor = new.app_armor.take().or(old.app_armor);
         new.no_new_privileges |= old.no_new_privileges;
+    }
+    if version < CREATE_MOUNTPOINT_SINCE {
+        for old in &old.mounts {
+            let mut mounts = new.mounts.iter_mut();
+            if old.bind_options.as_ref().is_some_and(|it| it.create_mountpoint)
+                && let Some(mount) =
+                    mounts.find(|it| it.target == old.target && it.source == old.source)
+            {
+                mount.bind_options.get_or_insert_default().create_mountpoint = true;
+            }
+        }
     }
     if version >= TMPFS_OPTIONS_SINCE {
         return;

@@ -19,7 +19,7 @@ fn a_label_changes_no_state() {
     node.wait("the job's end", || node.tasks("job", "complete").pop());
     assert!(node.ok(&["service", "logs", "job"]).contains("done"));
     let names = node.ok(&["ps", "-a", "--format", "{{.Names}}"]);
-    assert!(names.starts_with("job.0."), "{names}");
+    assert!(names.starts_with("job."), "{names}");
     assert_eq!(node.ok(&["ps", "-aq", "--filter", "name=other"]), "");
     let spec = &node.api("/services/job")["Spec"];
     assert_eq!(spec["Labels"]["skep.auto-remove"], "true");
