@@ -67,9 +67,13 @@ impl Store {
                 .filter_map(|request| Some((*request, *results.by_request.get(request)?)))
                 .collect(),
         };
-        // All content came through the log, so the frame's level is at most the cluster's.
-        codec::encode(STORE_SNAPSHOT, &snapshot, FEATURE_LEVEL, STORE_SNAPSHOT_BYTES_MAX)
-            .map_err(SnapshotError::Encode)
+        // All content came through the log, so it has a form at the cluster's level. Managers of the
+        // previous release read that form, also after a rollback. Without a snapshot the log would
+        // grow for ever, so content that needs a higher level is still written.
+        let level = self.cluster().map_or(FEATURE_LEVEL, |cluster| cluster.writable_level());
+        let encode =
+            |level| codec::encode(STORE_SNAPSHOT, &snapshot, level, STORE_SNAPSHOT_BYTES_MAX);
+        encode(level).or_else(|_too_new| encode(FEATURE_LEVEL)).map_err(SnapshotError::Encode)
     }
 
     /// Decodes the output of [`Store::snapshot`].

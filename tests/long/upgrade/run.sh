@@ -463,8 +463,8 @@ mixed_compose() {
   cat >"$swarm_dir/compose.yaml" <<'YAML'
 x-base: &base {image: "nginx:local", pull_policy: never, command: [/bin/busybox, sleep, "1000"], stop_signal: KILL}
 services:
-  db: {<<: *base, volumes: ["rows:/rows"]}
-  web: {<<: *base, depends_on: [db], restart: always}
+  db: {<<: *base, volumes: ["rows:/rows"], container_name: rows, expose: [5432]}
+  web: {<<: *base, depends_on: {db: {condition: service_started, restart: true}}, restart: always}
 volumes: {rows: {}}
 YAML
   compose "$OLD" 1 up -d --wait
@@ -476,6 +476,15 @@ YAML
     swarm_ready 2
     for binary in "$OLD" "$NEW"; do
       for manager in 1 2; do assert_compose_works "$binary" $manager "$containers"; done
+    done
+  done
+  # Each manager returns to the old release with a snapshot that the new one has written.
+  force_snapshot
+  for step in 1 2; do
+    for binary in "$OLD" "$NEW"; do
+      replace_binary $step "$binary" >/dev/null
+      swarm_ready 2
+      assert_compose_works "$binary" $step "$containers"
     done
   done
   on 1 upgrade --finalize

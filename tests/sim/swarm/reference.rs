@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use skep_base::encoding::wire;
 use skep_base::id::{NodeId, RequestId, ServiceId, TaskId};
 use skep_logic::codec;
 use skep_logic::store::{ApplyResult, Effect, INTERNAL_REQUEST, Lease, Store};
@@ -421,6 +422,18 @@ impl ReferenceState {
         if store.index() == self.store.index() {
             assert_eq!(store.hash(), self.store.hash(), "invariant_same_index_same_state: end");
         }
+        self.invariant_a_snapshot_has_the_level_of_its_cluster();
+    }
+
+    /// Otherwise a manager could not return to the previous release.
+    fn invariant_a_snapshot_has_the_level_of_its_cluster(&self) {
+        let Some(cluster) = self.store.cluster() else { return };
+        let snapshot = self.store.snapshot().unwrap();
+        let level = wire::split(&snapshot, usize::MAX).unwrap().0.level();
+        assert!(
+            level <= cluster.writable_level(),
+            "invariant_a_snapshot_has_the_level_of_its_cluster: {level}"
+        );
     }
 
     pub(crate) fn len(&self) -> u64 {

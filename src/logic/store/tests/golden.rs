@@ -4,10 +4,12 @@
 //! feature level of the new field in `model::encoding::schema`.
 
 use expect_test::{ExpectFile, expect_file};
+use skep_base::encoding::{FEATURE_LEVEL, OLDEST_LEVEL, wire};
 use skep_base::error_chain;
 use skep_base::hex;
 use skep_base::id::RequestId;
 use skep_base::time::Wall;
+use skep_model::cluster::Cluster;
 use skep_model::entry::{Change, Entry};
 use skep_model::fixture as sample;
 use skep_model::object::Object;
@@ -50,6 +52,22 @@ fn snapshots() {
     let all = store(sample::objects());
     current.assert_eq(&hex(&all.snapshot().unwrap()));
     assert_eq!(Store::restore(&bytes_of(&current)).unwrap().hash(), all.hash());
+}
+
+#[test]
+fn the_previous_release_reads_the_snapshots_of_its_level() {
+    let mut service = sample::service();
+    sample::mark_compose_service(&mut service.spec, "shop", "db", false);
+    service.spec.deployment = sample::deployment();
+    for level in [OLDEST_LEVEL, FEATURE_LEVEL] {
+        let cluster = Cluster { feature_level: level, ..sample::cluster() };
+        let objects =
+            vec![Object::Cluster(Box::new(cluster)), Object::Service(Box::new(service.clone()))];
+        let bytes = store(objects).snapshot().unwrap();
+        let (frame, _rest) = wire::split(&bytes, usize::MAX).unwrap();
+        assert!(frame.level() <= level, "level {} in a cluster of level {level}", frame.level());
+        assert_eq!(Store::restore(&bytes).unwrap().services().next().unwrap().spec, service.spec);
+    }
 }
 
 #[test]
