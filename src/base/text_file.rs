@@ -35,6 +35,12 @@ pub fn decode(bytes: &[u8]) -> Result<String, InvalidText> {
     }
 }
 
+/// Like [`decode`], but replaces invalid bytes. Only for a search in a file, whose text is not used.
+#[must_use]
+pub fn decode_lossy(bytes: &[u8]) -> String {
+    encoding_rs::UTF_8.decode(bytes).0.into_owned()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

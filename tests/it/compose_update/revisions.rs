@@ -287,6 +287,8 @@ fn a_damaged_folder_changes_nothing() {
     let cut = |file: &[u8]| file[..file.len() / 2].to_vec();
     assert_eq!(with_content("images/app.tar", &cut, "cannot load"), refused);
     assert_eq!(with_content("images/app.tar", &flip, "cannot load"), refused);
+    let latin_1 = |file: &[u8]| [file, b"\n# M\xfcnchen\n"].concat();
+    assert_eq!(with_content("compose.yaml", &latin_1, "save it as UTF-8"), refused);
     for (old, new, text, listed) in [
         ("x-skep: {revision: 2}", "", "has no revision", "1 (1 refused)"),
         ("revision: 2", "revison: 2", "revison", "1 (1 refused)"),

@@ -5,7 +5,7 @@
 use skep_compose::stack::{Build, Service, Stack};
 use skep_model::image::platform::Platform;
 
-use super::cache_keys::read_dockerfile;
+use super::cache_keys::scan_dockerfile;
 use super::{dependencies_first, tag};
 
 pub(super) struct Base<'a> {
@@ -21,7 +21,7 @@ pub(super) struct Base<'a> {
 pub(super) fn of<'a>(stack: &'a Stack, service: &Service) -> Vec<Base<'a>> {
     let mut found: Vec<Base<'a>> = Vec::new();
     let read =
-        |build: &Build| references(&read_dockerfile(build).unwrap_or_default(), &build.flags);
+        |build: &Build| references(&scan_dockerfile(build).unwrap_or_default(), &build.flags);
     let mut used: Vec<_> = service.build.iter().flat_map(read).collect();
     let services = dependencies_first(stack).into_iter().rev();
     for earlier in services.skip_while(|it| it.spec.name != service.spec.name).skip(1) {

@@ -86,7 +86,7 @@ impl Builder {
                 false => io::stderr().into(),
             });
         }
-        let keyed = (self != Self::Docker).then(|| cache_keys::dockerfile(build)).flatten();
+        let keyed = if self == Self::Docker { None } else { cache_keys::dockerfile(build)? };
         if self == Self::Docker {
             // Attestations would give each build a new ID.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").args(&build.flags);

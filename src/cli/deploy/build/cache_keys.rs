@@ -7,8 +7,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use skep_base::text_file;
 use skep_compose::stack::Build;
 use twox_hash::XxHash3_64;
+
+use crate::error::CliError;
+use crate::input;
+
+const DOCKERFILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A Dockerfile with the extra instructions, and the flags that pass their arguments.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -25,15 +31,24 @@ pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
     paths.filter(|_| build.dockerfile.is_none()).find(|path| path.is_file())
 }
 
-/// The Dockerfile's text, unless it is in a remote context.
-pub(super) fn read_dockerfile(build: &Build) -> Option<String> {
-    build.dockerfile.clone().or_else(|| fs::read_to_string(local_dockerfile(build)?).ok())
+/// The Dockerfile's text for a search of its instructions, unless it is in a remote context. Builders
+/// accept bytes that are not UTF-8.
+pub(super) fn scan_dockerfile(build: &Build) -> Option<String> {
+    let read = || Some(text_file::decode_lossy(&fs::read(local_dockerfile(build)?).ok()?));
+    build.dockerfile.clone().or_else(read)
 }
 
-/// `None` if the Dockerfile needs no key.
-pub(super) fn dockerfile(build: &Build) -> Option<Keyed> {
+/// `None` if the Dockerfile needs no key. Fails if it needs one and is not valid text, because the
+/// builder gets a copy with the keys.
+pub(super) fn dockerfile(build: &Build) -> Result<Option<Keyed>, CliError> {
     let arguments = build.flags.iter().filter_map(|it| it.strip_prefix("--build-arg="));
-    add_keys(&read_dockerfile(build)?, &arguments.collect::<Vec<_>>())
+    let keyed = scan_dockerfile(build).and_then(|text| add_keys(&text, &Vec::from_iter(arguments)));
+    if keyed.is_some()
+        && let Some(path) = local_dockerfile(build)
+    {
+        input::text_file::read(&path.to_string_lossy(), DOCKERFILE_BYTES_MAX)?;
+    }
+    Ok(keyed)
 }
 
 /// `arguments` have the form `NAME=VALUE`.
@@ -85,5 +100,19 @@ mod tests {
             assert_eq!(keys.map(|it| it.0).collect::<Vec<_>>(), lines_of_keys, "{text}");
         }
         assert_ne!(add_keys("ARG V", &["V=1"]), add_keys("ARG V", &["V=2"]));
+    }
+
+    #[test]
+    fn a_dockerfile_in_another_encoding_is_refused_only_if_it_needs_a_key() {
+        let dir = std::env::temp_dir().join(format!("skep-dockerfile-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        fs::write(dir.join("Dockerfile"), b"FROM a\n# M\xfcnchen\nARG V\n").unwrap();
+        let mut build = Build { context: dir.display().to_string(), ..Build::default() };
+        assert!(scan_dockerfile(&build).unwrap().starts_with("FROM a\n"));
+        assert_eq!(dockerfile(&build).unwrap(), None);
+        build.flags.push("--build-arg=V=1".to_owned());
+        let error = dockerfile(&build).unwrap_err().to_string();
+        fs::remove_dir_all(&dir).unwrap();
+        assert!(error.contains("Dockerfile") && error.contains("save it as UTF-8"), "{error}");
     }
 }

@@ -22,7 +22,8 @@ pub(super) fn record_invalid(
     files: &BTreeMap<PathBuf, Vec<u8>>,
 ) -> Result<(), CliError> {
     let own = files.iter().filter(|(path, _)| path.starts_with(directory));
-    let texts = Vec::from_iter(own.filter_map(|(_, bytes)| text_file::decode(bytes).ok()));
+    // The encoding of a file may be the reason for the refusal.
+    let texts = Vec::from_iter(own.map(|(_, bytes)| text_file::decode_lossy(bytes)));
     let number = texts.iter().find_map(|text| scan_number(text));
     // A config may have a line `name:` too.
     let mut named = texts.iter().filter(|text| number.is_none() || scan_number(text).is_some());
