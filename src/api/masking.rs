@@ -8,7 +8,7 @@
 
 use serde_json::{Map, Value};
 use skep_model::engine::Labels;
-use skep_model::{label, redaction};
+use skep_model::{label, migration, redaction};
 
 /// Replaces each hidden value.
 const MASK: &str = "***";
@@ -60,8 +60,12 @@ fn mask_object(fields: &mut Map<String, Value>) {
             {
                 TEMPLATE_ERROR.clone_into(message);
             }
-            // The keys of labels are the user's own.
-            ("Labels", _) => {}
+            // The keys of labels are the user's own, apart from those for the command of 0.10.0.
+            ("Labels", Value::Object(labels)) => {
+                for name in migration::CONFIDENTIAL_LABELS {
+                    labels.get_mut(name).into_iter().for_each(hide);
+                }
+            }
             ("LogDriver" | "LogConfig", Value::Object(driver)) => mask_log_options(driver),
             // The mount options of a volume. A password in them may contain a comma, so the list
             // cannot be split safely.
@@ -119,6 +123,10 @@ mod tests {
     fn confidential_values_are_hidden_at_any_depth() {
         for (original, expected) in [
             (json!({"Env": ["A=b=c", "B=", "C"]}), json!({"Env": ["A=***", "B=***", "C"]})),
+            (
+                json!({"Labels": {"skep.pre_stop": "a", "skep.post_start": "b", "Env": "c"}}),
+                json!({"Labels": {"skep.pre_stop": "***", "skep.post_start": "***", "Env": "c"}}),
+            ),
             (json!({"Args": ["a"], "Cmd": ["b"]}), json!({"Args": ["***"], "Cmd": ["***"]})),
             (json!({"Entrypoint": ["sh", "a"]}), json!({"Entrypoint": ["sh", "***"]})),
             (json!({"Test": ["CMD-SHELL", "a"]}), json!({"Test": ["CMD-SHELL", "***"]})),

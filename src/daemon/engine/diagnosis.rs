@@ -121,10 +121,13 @@ impl Diagnosis<'_> {
                 probes.push(Box::pin(gossip::ping(&cluster, keys, target(GOSSIP, gossip::PORT))));
             }
         }
-        let servers = result.name_servers.iter_mut().map(|it| &mut it.error);
-        let errors = servers.chain(result.ports.iter_mut().map(|it| &mut it.error));
-        for (error, outcome) in errors.zip(run(probes)) {
-            *error = outcome.err().map(|error| describe(&error)).unwrap_or_default();
+        let mut errors = run(probes).into_iter().map(Result::err);
+        for (server, error) in result.name_servers.iter_mut().zip(&mut errors) {
+            server.error = error.as_ref().map_or_default(describe);
+        }
+        for (port, error) in result.ports.iter_mut().zip(errors) {
+            port.error = error.as_ref().map_or_default(describe);
+            port.refused = error.is_some_and(|it| it.kind() == io::ErrorKind::ConnectionRefused);
         }
         rpc_targets.retain(|(index, _)| result.ports[*index].error.is_empty());
         let mtus = run(rpc_targets.iter().map(|(_, rpc)| path_mtu::find_black_hole(*rpc)));

@@ -138,6 +138,8 @@ engine! {
         }
         omit {
             error: String,
+            /// The target has refused the connection.
+            refused: bool,
             /// A packet size that reaches the RPC port, if full-size packets are silently lost.
             path_mtu: u16 = "PathMTU",
         }

@@ -11,6 +11,7 @@ use super::Upgrade;
 use crate::compose_labels::has_compose_labels;
 use crate::data_name::DataName;
 use crate::deployment::{DataPlan, Deployment, Hook, RestoredTag};
+use crate::engine;
 use crate::kind::ServiceKind;
 use crate::label::{self, Label, OneOff, Value};
 use crate::lease::{StandbyLease, format_span, parse_span};
@@ -102,6 +103,17 @@ pub(super) fn upgrade_container(container: &mut ContainerSpec, service_labels: &
     options.recreations = take(labels, &RECREATED).unwrap_or(0);
 }
 
+/// Services store a checksum of their dependencies' containers, from when two fields were labels.
+/// This gives a container that form, so that an upgrade does not look like a change.
+pub fn move_into_checksummed_labels(container: &mut engine::container_spec::ContainerSpec) {
+    if !container.name.is_empty() {
+        label::CONTAINER_NAME.set(&mut container.labels, &std::mem::take(&mut container.name));
+    }
+    if !container.expose.is_empty() {
+        EXPOSE.set(&mut container.labels, std::mem::take(&mut container.expose));
+    }
+}
+
 /// Docker Compose's own labels marked the kind. They stay, for the tools that read them.
 pub(super) fn kind(labels: &Labels, is_standalone: bool) -> ServiceKind {
     if !has_compose_labels(labels) {
@@ -191,15 +203,14 @@ impl Value for Hooks {
 
     /// Release 0.10.0 compares this text with that of the file, so it has the same keys and order.
     fn encode(&self) -> String {
-        let request =
-            |Hook { cmd, env, user, working_dir, privileged }| crate::engine::exec::ExecCreate {
-                cmd,
-                env,
-                user,
-                working_dir,
-                privileged,
-                ..Default::default()
-            };
+        let request = |Hook { cmd, env, user, working_dir, privileged }| engine::exec::ExecCreate {
+            cmd,
+            env,
+            user,
+            working_dir,
+            privileged,
+            ..Default::default()
+        };
         let requests = Vec::from_iter(self.0.iter().cloned().map(request));
         serde_json::to_string(&requests).unwrap_or_default()
     }

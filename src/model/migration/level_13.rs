@@ -206,6 +206,9 @@ fn put_list(labels: &mut Labels, prefix: &str, items: &[impl Display]) {
     }
 }
 
+/// The labels with the commands and variables of hooks. A read-only client must not see their values.
+pub const CONFIDENTIAL_LABELS: [&str; 2] = [labels::POST_START.name, labels::PRE_STOP.name];
+
 type Object = serde_json::Map<String, Json>;
 
 /// Converts the JSON that a program of level 13 has sent. Returns `None` if nothing changes.
@@ -350,6 +353,9 @@ fn upgrade_statuses(object: &mut Object) {
         } else {
             set_field(object, "OutboundOnly", &message.starts_with("outbound-only"));
         }
+    }
+    if object.contains_key("Purpose") {
+        set_field(object, "Refused", &(field::<String>(object, "Error") == "connection refused"));
     }
     // Each of these warnings begins with `service NAME`.
     let warnings: Vec<String> = field(object, "ServiceWarnings");

@@ -23,7 +23,8 @@ mod tests;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_base::encoding::schema;
 
-pub use self::level_13::{downgrade_json, upgrade_json};
+pub use self::labels::move_into_checksummed_labels;
+pub use self::level_13::{CONFIDENTIAL_LABELS, downgrade_json, upgrade_json};
 pub(crate) use self::messages::upgrade_standby;
 pub(crate) use self::resources::upgrade_dispatcher;
 pub use self::resources::{image_path_of_early_claim, raised_resource};

@@ -349,6 +349,7 @@ fn json_statuses_get_the_fields_of_their_messages() {
             json!(true),
         ),
         (json!({"ServiceWarnings": ["service db: it waits"]}), "/WarnedServices", json!(["db"])),
+        (json!({"Purpose": "tunnel", "Error": "connection refused"}), "/Refused", json!(true)),
     ] {
         assert_eq!(
             converted(upgrade_json, &released).pointer(pointer),

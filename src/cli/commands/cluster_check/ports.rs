@@ -1,6 +1,6 @@
 //! Evaluates the probes between each pair of nodes, and groups the failed pairs. No I/O.
 
-use skep_model::engine::diagnosis::{GOSSIP, REFUSED, RPC, TUNNEL};
+use skep_model::engine::diagnosis::{GOSSIP, RPC, TUNNEL};
 use skep_model::firewall::HostFirewall;
 use skep_model::problem::Problem;
 
@@ -17,6 +17,7 @@ struct Failure<'a> {
     to: usize,
     port: u16,
     error: &'a str,
+    is_refused: bool,
 }
 
 pub(super) fn evaluate(findings: &mut Findings, nodes: &[Responder<'_>]) {
@@ -49,14 +50,17 @@ pub(super) fn evaluate(findings: &mut Findings, nodes: &[Responder<'_>]) {
                             .advise(".");
                         findings.add(check, Verdict::Failed, &target.name, text, remedy);
                     }
-                    REFUSED if is_unused => {
+                    _ if probe.refused && is_unused => {
                         let text = "no proxy listens yet, and a firewall that rejects connections \
                                     looks the same as a closed port";
                         let remedy = "Run the check again once a service publishes a port.";
                         findings.add(check, Verdict::NotChecked, &target.name, text, remedy);
                     }
                     "" => {}
-                    error => failures[from].push(Failure { to, port: probe.port, error }),
+                    error => {
+                        let (port, is_refused) = (probe.port, probe.refused);
+                        failures[from].push(Failure { to, port, error, is_refused });
+                    }
                 }
             }
         }
@@ -139,7 +143,7 @@ fn remedy(check: &str, nodes: &[Responder<'_>], failure: &Failure<'_>) -> Proble
             format!("ufw allow {port}"),
         )
         .advise(".");
-    if failure.error == REFUSED || port.ends_with("udp") {
+    if failure.is_refused || port.ends_with("udp") {
         return remedy
             .mention(" If it is allowed, see", "journalctl -u skep")
             .advise(" on the target.");

@@ -61,7 +61,7 @@ impl Fixture {
         for from in 0..self.nodes.len() {
             for probe in &mut self.report(from).probes.ports {
                 if probe.purpose == purpose && is_cut(from, probe.node.parse().unwrap()) {
-                    probe.error = error.to_owned();
+                    (probe.error, probe.refused) = (error.to_owned(), error == REFUSED);
                 }
             }
         }

@@ -319,6 +319,7 @@ fn check(
 fn checksum(mut container: ContainerSpec) -> u32 {
     // Neither of these is a setting in the file.
     (container.kind, container.recreations) = Default::default();
+    skep_model::migration::move_into_checksummed_labels(&mut container);
     // The daemon fills in this field, and its default changes with the cluster's feature level.
     container.allow_link_local = None;
     container.secrets.iter_mut().for_each(|it| it.secret_id.clear());
