@@ -3,6 +3,7 @@
 //! An update replaces the whole spec, and Docker's clients send back only the fields they know. So
 //! an extension that is absent from the request keeps its value, and an empty one is removed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skep_model::compose_labels::has_compose_labels;
@@ -77,11 +78,23 @@ pub(crate) fn preserve(
     }
 }
 
-/// Keeps the deployment, apart from the claims on host paths that the request no longer mounts.
+/// Keeps the deployment, apart from the claims on host paths that the request no longer mounts. A
+/// request with other mounts or constraints also leaves the data group, which was planned for the old ones.
 fn preserve_deployment(request: &mut json::ServiceSpec, current: &json::ServiceSpec) {
     let mut deployment = current.deployment.clone();
     deployment.data.binds.retain(|path| mounts_path(request, path) || !mounts_path(current, path));
+    if placement_inputs(request) != placement_inputs(current) {
+        (deployment.data.group, deployment.data.constraints) = Default::default();
+    }
     request.deployment = deployment;
+}
+
+/// The sources of a spec's mounts, and its constraints.
+fn placement_inputs(spec: &json::ServiceSpec) -> [BTreeSet<&String>; 2] {
+    let task = &spec.task_template;
+    let mounts = task.container_spec.iter().flat_map(|it| &it.mounts);
+    let constraints = task.placement.iter().flat_map(|it| &it.constraints);
+    [mounts.map(|mount| &mount.source).collect(), constraints.collect()]
 }
 
 fn mounts_path(spec: &json::ServiceSpec, path: &DataName) -> bool {

@@ -59,3 +59,17 @@ fn an_update_by_docker_keeps_what_a_deploy_has_recorded() {
     assert_eq!(after["TaskTemplate"]["ContainerSpec"], before["TaskTemplate"]["ContainerSpec"]);
     assert_eq!(node.wait_running("app_db", 1)[0]["ID"], task);
 }
+
+#[test]
+fn a_service_leaves_its_data_group_when_docker_removes_its_mount() {
+    let cluster = start(&[]);
+    let node = &cluster.nodes[0];
+    let services = "
+  db: {<<: *base, volumes: ['./data:/data']}
+  reader: {<<: *base, volumes: ['./data:/data']}";
+    run(&cluster, UP, services);
+    let data = || node.api("/services/app_reader")["Spec"]["Deployment"]["Data"].clone();
+    assert_eq!(data()["Group"], json!([node.dir.join("data")]));
+    Docker::on(node).ok(&["service", "update", "-d", "--mount-rm", "/data", "app_reader"]);
+    assert_eq!((&data()["Group"], &data()["Binds"]), (&json!(null), &json!(null)));
+}
