@@ -108,6 +108,12 @@ impl CliError {
     #[must_use]
     pub(crate) fn problem(&self) -> Problem {
         match self {
+            // Only scripts look for Docker's prefix.
+            Self::Daemon { problem, .. }
+                if io::stderr().is_terminal() && !json_progress::is_enabled() =>
+            {
+                problem.clone()
+            }
             Self::Daemon { problem, .. } => problem.clone().prefixed(DAEMON_PREFIX),
             Self::Plain(problem)
             | Self::Coded(CodedError { problem, .. })
@@ -215,7 +221,7 @@ pub(crate) fn print(problem: &Problem) -> Result<(), CliError> {
     if json_progress::is_enabled() {
         return written(json_progress::write_error(&escape::multi_line(&text)));
     }
-    error_line(&if io::stderr().is_terminal() { text.replace(DAEMON_PREFIX, "") } else { text })
+    error_line(&text)
 }
 
 /// Makes `status` the command's exit status.

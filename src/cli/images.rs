@@ -175,7 +175,6 @@ pub(crate) fn with_tag(image: &str) -> String {
 /// Prints the start of Docker's warning and the cause. The daemon's response adds the consequence.
 fn warn(ctx: &mut Context, image: &str, cause: &str) -> Result<(), CliError> {
     if ctx.has_live_view() || ctx.has_events() {
-        let cause = cause.trim_end_matches(": manifest unknown");
         return ctx.print_error(&format!("WARNING: cannot look up {image}: {cause}"));
     }
     ctx.print_error(&format!(

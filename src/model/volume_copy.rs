@@ -163,7 +163,7 @@ impl Mismatch {
             )
     }
 
-    /// The cause and the remedy, for a task's status. [`super::status`] decodes the cause.
+    /// The cause and the remedy, for a task's status.
     #[must_use]
     pub fn explain(self, name: &DataName, node: &str) -> Problem {
         let data = name.describe();
@@ -211,10 +211,18 @@ impl Mismatch {
                  uncleanly after a file system error"
             ))
             .mention("connect the node to a manager, or see", "skep help recovery"),
-            Self::Outdated => Problem::new(format!(
-                "{data} on {node} is not the copy that was last in use, and may be older"
-            ))
-            .run("to use it anyway, run", command(&format!("release --to {node}"))),
+            Self::Outdated => {
+                let problem = Problem::new(format!(
+                    "{data} on {node} is not the copy that was last in use, and may be older"
+                ));
+                let lead = "to use it anyway, run";
+                match node {
+                    THIS_NODE => problem
+                        .mention(lead, command("release --to NODE"))
+                        .advise(" with the name of that node"),
+                    _ => problem.run(lead, command(&format!("release --to {node}"))),
+                }
+            }
         };
         problem.about(name)
     }
@@ -243,6 +251,16 @@ mod tests {
 
     const fn stamp(id: u64, generation: u64) -> Stamp {
         Stamp { id, generation }
+    }
+
+    #[test]
+    fn no_command_has_this_node_as_a_name() {
+        for mismatch in
+            [Mismatch::Outdated, Mismatch::OtherDisk, Mismatch::Covered, Mismatch::Missing]
+        {
+            let problem = mismatch.explain(&"db".into(), THIS_NODE);
+            assert!(problem.remedy.iter().all(|it| !it.command.contains(THIS_NODE)), "{problem}");
+        }
     }
 
     #[test]

@@ -113,7 +113,7 @@ pub(super) fn resolve(
         pulled = Default::default();
     }
     let (image, mut warning) = (|digest| tag.clone().with_digest(digest), None);
-    match loaded_tags::choose(view, &survey, &tag, current.as_ref()) {
+    match loaded_tags::choose(view, &survey, &tag, current.as_ref(), "image:") {
         Choice::Pin(copy) if Some(copy.image.digest) == requested.digest() => {}
         // Only the registry's failure makes a worker's image a default.
         Choice::Pin(copy) if policy == Policy::Missing && !loaded_tags::is_trusted(view, &copy) => {
@@ -125,10 +125,7 @@ pub(super) fn resolve(
             return Ok(None);
         }
         Choice::Keep(reason) => {
-            warning = Some(
-                format!("The service keeps its current image. {reason}")
-                    .replace("--image", "image:"),
-            );
+            warning = Some(format!("The service keeps its current image. {reason}"));
         }
         Choice::Pin(_) | Choice::Refuse(_) | Choice::None => {}
     }

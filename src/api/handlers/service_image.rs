@@ -132,7 +132,7 @@ fn use_loaded_image(
     let current = service.and_then(|it| Reference::parse(&it.spec.task.container.image).ok());
     let current = current.map(Reference::with_default_tag);
     let survey = engine.peers().survey_images(view);
-    match (loaded_tags::choose(view, &survey, requested, current.as_ref()), service) {
+    match (loaded_tags::choose(view, &survey, requested, current.as_ref(), "--image"), service) {
         (Choice::Pin(copy), _) => {
             let image = requested.clone().with_digest(copy.image.digest).to_string();
             pin(template, image.clone(), platforms_of_copy(&copy));

@@ -1,6 +1,7 @@
 //! Rewords a task's error so that the cause comes first and survives truncation.
 //!
-//! The API keeps Docker's texts, which put the cause last.
+//! The API keeps Docker's texts, which put the cause last. Most of them come from runc, the kernel or a
+//! registry, and have no code. A match only changes the order of the words, and decides nothing.
 
 /// A fragment of an error, and the cause that it indicates. The first match wins.
 const CAUSES: [(&str, &str); 18] = [

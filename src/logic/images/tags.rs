@@ -26,13 +26,14 @@ pub enum Choice<'a> {
 }
 
 /// Chooses among the loaded copies of `requested`, a tag. `current` is the image of the service that
-/// is being updated.
+/// is being updated. `image_setting` is how the user names an image, such as `--image`.
 #[must_use]
 pub fn choose<'a>(
     view: &'a View,
     survey: &'a Survey,
     requested: &Reference,
     current: Option<&Reference>,
+    image_setting: &str,
 ) -> Choice<'a> {
     let mut all = copies(view, survey, requested);
     let current = current.filter(|it| it.name() == requested.name());
@@ -82,14 +83,14 @@ pub fn choose<'a>(
     if same_tag.is_some() && !is_trusted(view, &chosen) {
         return Choice::Keep(format!(
             "{node} has another image under {requested}, but an image from a worker cannot replace \
-             that of a service. Load it on a manager, or name it: --image {explicit}"
+             that of a service. Load it on a manager, or name it: {image_setting} {explicit}"
         ));
     }
     let Some(running) = running else { return Choice::Pin(chosen) };
     let is_safe = may_replace(&chosen, &running, same_tag.is_some());
     let reason = format!(
         "The copy of {requested} on {node} may be older than the current image. To use it \
-         anyway, name it: --image {explicit}"
+         anyway, name it: {image_setting} {explicit}"
     );
     match (is_safe, same_tag) {
         (true, _) => Choice::Pin(chosen),
@@ -271,7 +272,8 @@ mod tests {
 
     fn choice(view: &View, held: &[(u128, HeldImage)], current: &str) -> String {
         let (survey, requested) = (survey(view, held), Reference::parse("app:1").unwrap());
-        match choose(view, &survey, &requested, Reference::parse(current).ok().as_ref()) {
+        match choose(view, &survey, &requested, Reference::parse(current).ok().as_ref(), "--image")
+        {
             Choice::None => "none".to_owned(),
             Choice::Pin(copy) => format!("pin {}", copy.image.digest.0[0]),
             Choice::Keep(_) => "keep".to_owned(),
