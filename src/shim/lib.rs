@@ -312,10 +312,7 @@ fn parse_lease(file: &OsStr, pairs: &KeyValueArgs) -> Result<lease::LeaseConfig,
         file: PathBuf::from(file),
         stop_signal: parse_value(pairs.find("stop-signal"), "stop-signal")?,
         grace_us: parse_value(pairs.find("lease-grace-us"), "lease-grace-us")?,
-        // An older daemon does not pass it.
-        extension_us: pairs
-            .find("lease-extension-us")
-            .map_or(Ok(0), |it| parse_value(Some(it), "lease-extension-us"))?,
+        extension_us: parse_value(pairs.find("lease-extension-us"), "lease-extension-us")?,
     })
 }
 
@@ -355,16 +352,10 @@ mod tests {
         assert!(parse(split_args("task")).is_err());
         assert!(parse(split_args(&all.replace("runc-root /rr ", ""))).is_err());
         assert!(parse(split_args(&all.replace("max-bytes 5", "max-bytes five"))).is_err());
-        let leased = format!("{all} lease /l stop-signal 15 lease-grace-us 7");
-        for (rest, extension_us) in [("", 0), (" lease-extension-us 9", 9)] {
-            let config = lease::LeaseConfig {
-                file: "/l".into(),
-                stop_signal: 15,
-                grace_us: 7,
-                extension_us,
-            };
-            assert_eq!(parse(split_args(&format!("{leased}{rest}"))).unwrap().lease, Some(config));
-        }
+        let leased = format!("{all} lease /l stop-signal 15 lease-grace-us 7 lease-extension-us 9");
+        let config =
+            lease::LeaseConfig { file: "/l".into(), stop_signal: 15, grace_us: 7, extension_us: 9 };
+        assert_eq!(parse(split_args(&leased)).unwrap().lease, Some(config));
         assert!(parse(split_args(&format!("{all} lease /l"))).is_err());
     }
 }

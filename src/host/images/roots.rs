@@ -64,8 +64,8 @@ impl Roots {
         self.by_digest.get(digest).is_some_and(Root::is_loaded)
     }
 
-    /// Whether `name` is a digest name that `load` added. These let earlier releases run a pinned
-    /// service. They are not listed, because clients treat an image with one as pulled.
+    /// Whether `name` is a digest name that `load` added. With one, a command finds the image by the
+    /// reference of a pinned service. They are not listed, because clients treat an image with one as pulled.
     pub(super) fn is_hidden(&self, name: &Reference) -> bool {
         let root = name.digest().and_then(|digest| self.by_digest.get(&digest));
         root.is_some_and(|root| root.origin == Origin::Archive)

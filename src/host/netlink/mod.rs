@@ -3,6 +3,9 @@
 //! A socket stays in the network namespace in which it was opened, even if the thread later
 //! switches. Nothing is cached. Opening a socket takes a few microseconds, so threads do not share
 //! them.
+//!
+//! The messages are encoded here. `netlink-packet-route` decodes every attribute, so one that an
+//! unexpected kernel sends can fail a whole message.
 
 mod address_events;
 pub(crate) mod conntrack;

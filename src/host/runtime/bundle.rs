@@ -1,6 +1,7 @@
 //! Builds a container's OCI `config.json` from Docker's defaults and the service spec.
 //!
-//! The caller resolves everything that depends on the host or the image. No I/O.
+//! The caller resolves everything that depends on the host or the image. No I/O. The crate
+//! `oci-spec` would replace little of this file, which is mostly defaults and checks, and needs `regex`.
 //!
 //! A privileged task has all capabilities, every device that exists when it is created, no system
 //! call filter, and write access to `/sys`, `/proc/sys` and its cgroups. `--shm-size` has no effect

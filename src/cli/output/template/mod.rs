@@ -3,6 +3,8 @@
 //! Supports fields (`{{.Spec.Name}}`), pipelines, the functions in `FUNCTIONS`, `if`, `else`,
 //! `range`, `with`, variables and comments. Anything else, such as `define`, is rejected by name.
 //! Evaluation is in `run`, field types are in `types`.
+//!
+//! The crate `gtmpl` lacks Docker's functions and field types.
 
 mod functions;
 mod run;
