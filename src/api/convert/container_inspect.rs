@@ -158,7 +158,11 @@ fn image_id(details: &ContainerDetails) -> String {
 }
 
 fn labels(task: &Task, spec: &ContainerSpec) -> Labels {
-    spec.labels.clone().into_iter().chain(task.container_labels()).collect()
+    let mut labels = spec.labels.clone();
+    // Filters match this label, so neither the user nor an image may set it.
+    skep_model::label::CONTAINER_NAME.remove(&mut labels);
+    labels.extend(task.container_labels());
+    labels
 }
 
 fn state(container: &Container, details: &ContainerDetails) -> json::ContainerState {
