@@ -218,6 +218,7 @@ pub fn upgrade_json(text: &[u8]) -> Option<Vec<u8>> {
         convert_specs(object, upgrade_json_container);
         upgrade_object(object);
         upgrade_statuses(object);
+        convert_source(object, "gateway", "client");
     })
 }
 
@@ -227,6 +228,7 @@ pub fn downgrade_json(text: &[u8]) -> Option<Vec<u8>> {
     convert_json(text, &|object| {
         convert_specs(object, downgrade_json_container);
         downgrade_object(object);
+        convert_source(object, "client", "gateway");
     })
 }
 
@@ -323,6 +325,22 @@ fn downgrade_object(object: &mut Object) {
         return;
     }
     object.insert("Labels".to_owned(), Json::from_iter(labels));
+}
+
+/// An ingress port without `Source` has the gateway's address at level 13, and the client's at level
+/// 14. Spells out the default of the sender, and omits that of the receiver.
+fn convert_source(port: &mut Object, sender_default: &str, receiver_default: &str) {
+    let has_source = port.get("TargetPort").is_some_and(Json::is_number)
+        && field::<String>(port, "PublishMode") != "host"
+        && field::<String>(port, "ProxyProtocol").is_empty();
+    if !has_source {
+        return;
+    }
+    let source: String = take_field(port, "Source");
+    let source = if source.is_empty() { sender_default } else { &source };
+    if source != receiver_default {
+        port.insert("Source".to_owned(), source.into());
+    }
 }
 
 /// Whether the object is a [`crate::engine::deploy::ServiceDataPlan`].

@@ -327,6 +327,16 @@ fn json_converts_in_both_directions() {
             json!({"Services": [{"WrittenData": [], "Labels": {"skep.data.bind.0": "/a"}}]}),
             json!({"Services": [{"WrittenData": [], "Data": {"Binds": ["/a"]}}]}),
         ),
+        (json!({"TargetPort": 80}), json!({"TargetPort": 80, "Source": "gateway"})),
+        (json!({"TargetPort": 80, "Source": "client"}), json!({"TargetPort": 80})),
+        (
+            json!({"TargetPort": 80, "PublishMode": "host"}),
+            json!({"TargetPort": 80, "PublishMode": "host"}),
+        ),
+        (
+            json!({"TargetPort": 80, "ProxyProtocol": "v1"}),
+            json!({"TargetPort": 80, "ProxyProtocol": "v1"}),
+        ),
     ] {
         assert_eq!(converted(upgrade_json, &released), typed);
         assert_eq!(converted(downgrade_json, &typed), released);

@@ -82,10 +82,10 @@ fn extract(archive: &str, dir: &Path) {
 /// The API's responses at the time of the recording, by path.
 fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
     let text = fs::read(node.dir.join("responses.json")).unwrap();
-    // The state that those releases had in labels is now in fields.
+    // Those releases had state in labels, and another default for the source of a port.
     let text = skep_model::migration::upgrade_json(&text).unwrap_or(text);
     let mut recorded: Value = serde_json::from_slice(&text).unwrap();
-    recorded.as_object_mut().unwrap().values_mut().for_each(apply_source_default);
+
     // The raise of an older store's feature level is an update of the cluster object.
     if let Some(swarm) = recorded["/swarm"].as_object_mut()
         && swarm.get("FeatureLevel").and_then(Value::as_u64) < Some(OLDEST_LEVEL.into())
@@ -93,17 +93,6 @@ fn recorded_responses(node: &Node) -> serde_json::Map<String, Value> {
         swarm.retain(|key, _| !["FeatureLevel", "UpdatedAt", "Version"].contains(&key.as_str()));
     }
     serde_json::from_value(recorded).unwrap()
-}
-
-/// Up to 0.10.0, a port without `Source` had the gateway's address. It now has the client's.
-fn apply_source_default(service: &mut Value) {
-    for pointer in ["/Spec/EndpointSpec/Ports", "/Endpoint/Spec/Ports", "/Endpoint/Ports"] {
-        let ports = service.pointer_mut(pointer).and_then(Value::as_array_mut);
-        for port in ports.into_iter().flatten() {
-            port["Source"] =
-                if port["Source"] == "client" { Value::Null } else { "gateway".into() };
-        }
-    }
 }
 
 pub(super) fn wait_for_oldest_level(node: &Node) {

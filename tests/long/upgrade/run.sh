@@ -463,7 +463,7 @@ mixed_compose() {
   cat >"$swarm_dir/compose.yaml" <<'YAML'
 x-base: &base {image: "nginx:local", pull_policy: never, command: [/bin/busybox, sleep, "1000"], stop_signal: KILL}
 services:
-  db: {<<: *base, volumes: ["rows:/rows"], container_name: rows, expose: [5432]}
+  db: {<<: *base, volumes: ["rows:/rows"], container_name: rows, expose: [5432], ports: ["8081:80"]}
   web: {<<: *base, depends_on: {db: {condition: service_started, restart: true}}, restart: always}
 volumes: {rows: {}}
 YAML
