@@ -189,6 +189,16 @@ engine! {
     }
 }
 
+impl ServiceSpec {
+    /// Whether an update between the two specs keeps the service's containers.
+    #[must_use]
+    pub fn keeps_containers_of(&self, other: &Self) -> bool {
+        let [own, others] =
+            [self, other].map(|it| it.endpoint_spec.iter().flat_map(|it| &it.ports));
+        self.task_template == other.task_template && own.eq(others)
+    }
+}
+
 impl ServiceMode {
     /// Whether it has one task for each node.
     #[must_use]

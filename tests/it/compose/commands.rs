@@ -84,6 +84,24 @@ fn hooks_run_around_each_start_and_stop() {
 }
 
 #[test]
+fn pre_stop_runs_when_only_a_port_changes() {
+    let node = Node::swarm();
+    let file = |port: u16| {
+        format!(
+            "\n  app: {{<<: *box, volumes: ['./out:/out'], ports: ['{port}:80'], \
+                 pre_stop: [{{command: touch /out/stopped}}]}}"
+        )
+    };
+    let project = Project::new(&node, &file(8081));
+    project.ok("up -d");
+    project.ok("up -d");
+    assert!(!project.path("out/stopped").exists());
+    project.write(&file(8082));
+    project.ok("up -d");
+    assert!(project.path("out/stopped").exists());
+}
+
+#[test]
 fn a_command_uses_the_projects_environment_and_needs_only_its_own_services() {
     let node = Node::swarm();
     let project = Project::new(

@@ -324,7 +324,7 @@ impl<'a> Rollout<'a> {
                     .map_err(failed_to("create", "service", name))?;
             }
             Some(Service { id, spec: planned_against, .. }) if service.needs_write() => {
-                let is_replaced = spec.task_template != planned_against.task_template;
+                let is_replaced = !spec.keeps_containers_of(planned_against);
                 let stop_timeout = self.options.stop_timeout.filter(|_| is_replaced);
                 if is_replaced {
                     hooks::before_stop(ctx, planned_against)?;

@@ -283,8 +283,7 @@ impl<'a> Updater<'a> {
     ) -> Result<(), CliError> {
         let ctx = &mut self.ctx.for_progress();
         let other = if *target == change.new { &change.old } else { &change.new };
-        let keeps_tasks =
-            change.scope == Scope::Definition && other.task_template == target.task_template;
+        let keeps_tasks = change.scope == Scope::Definition && target.keeps_containers_of(other);
         if !change.id.is_empty() && !keeps_tasks {
             hooks::before_stop(ctx, other)?;
         }
