@@ -76,7 +76,8 @@ impl Session {
 
     /// Reports the first use of a variable that has neither a value nor a default.
     pub(super) fn report_unset(&mut self, location: &Location, key: &str, name: &str) {
-        if !self.unset_variables.insert(name.to_owned()) {
+        // A file that could not be read may have the value.
+        if !self.unset_variables.insert(name.to_owned()) || self.is_incomplete {
             return;
         }
         if self.needs_all_variables {

@@ -128,6 +128,14 @@ fn every_encoding_gives_the_same_project() {
 }
 
 #[test]
+fn the_variables_of_an_unreadable_env_file_are_not_reported_as_unset() {
+    let files: [(&str, &[u8]); 2] =
+        [("compose.yaml", b"services: {a: {image: $IMAGE}}"), (".env", b"IMAGE=m\xfcnchen")];
+    let text = report(&defaults(), &files);
+    assert!(text.contains("save it as UTF-8") && !text.contains("is not set"), "{text}");
+}
+
+#[test]
 fn scalars_keep_their_meaning() {
     let mode = |mode| format!("volumes: [{{type: tmpfs, target: /t, tmpfs: {{mode: {mode}}}}}]");
     let mut cases: Vec<(String, &str, serde_json::Value)> = Vec::new();

@@ -76,6 +76,7 @@ impl Builder {
         platform: &Platform,
         directory: &Path,
     ) -> Result<String, CliError> {
+        cache_keys::check_encoding(build)?;
         let (mut command, id_file) = (self.command(), directory.join("id"));
         command.args(["build", "--tag", tag, "--platform", &platform.to_string()]);
         command.envs(&build.variables);

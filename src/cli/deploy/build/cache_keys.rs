@@ -11,7 +11,7 @@ use skep_base::text_file;
 use skep_compose::stack::Build;
 use twox_hash::XxHash3_64;
 
-use crate::error::CliError;
+use crate::error::{CliError, plain};
 use crate::input;
 
 const DOCKERFILE_BYTES_MAX: u64 = 16 << 20;
@@ -36,6 +36,17 @@ pub(super) fn local_dockerfile(build: &Build) -> Option<PathBuf> {
 pub(super) fn scan_dockerfile(build: &Build) -> Option<String> {
     let read = || Some(text_file::decode_lossy(&fs::read(local_dockerfile(build)?).ok()?));
     build.dockerfile.clone().or_else(read)
+}
+
+/// Refuses a Dockerfile in UTF-16, for which a builder would only report that `FROM` is missing.
+pub(super) fn check_encoding(build: &Build) -> Result<(), CliError> {
+    match local_dockerfile(build) {
+        Some(path) if fs::read(&path).is_ok_and(|bytes| bytes.contains(&0)) => Err(plain(format!(
+            "{}: builders read no UTF-16 and no NUL bytes; save it as UTF-8",
+            path.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// `None` if the Dockerfile needs no key. Fails if it needs one and is not valid text, because the
@@ -112,6 +123,9 @@ mod tests {
         assert_eq!(dockerfile(&build).unwrap(), None);
         build.flags.push("--build-arg=V=1".to_owned());
         let error = dockerfile(&build).unwrap_err().to_string();
+        assert!(check_encoding(&build).is_ok());
+        fs::write(dir.join("Dockerfile"), b"\xff\xfeF\0R\0O\0M\0").unwrap();
+        assert!(check_encoding(&build).unwrap_err().to_string().contains("UTF-16"));
         fs::remove_dir_all(&dir).unwrap();
         assert!(error.contains("Dockerfile") && error.contains("save it as UTF-8"), "{error}");
     }
