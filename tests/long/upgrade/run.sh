@@ -556,7 +556,11 @@ upgrade_directly() {
     on "$n" system shutdown
     touch "$swarm_dir/$n/data/allow-direct-upgrade"
   done
-  for n in "${nodes[@]}"; do power_off "$n"; done
+  for n in "${nodes[@]}"; do
+    power_off "$n"
+    # The link points into the exec root, which is gone.
+    rm "$swarm_dir/$n/log"
+  done
   swarm_binary=$NEW
   for n in "${nodes[@]}"; do power_on "$n"; done
   for n in "${nodes[@]}"; do unlock_if_manager "$n"; done
