@@ -610,7 +610,7 @@ refused_joins() {
   assert_refused "upgrade the other node to 0.10.0" on 2 join --token "$(on 1 join-token -q worker)" 10.9.1.1
   on 1 leave --force >/dev/null
   on 2 init --advertise-addr 10.9.1.2 >/dev/null
-  assert_refused "upgrade this node to 0.10.0" on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
+  assert_refused "Upgrade this node to 0.10.0" on 1 join --token "$(on 2 join-token -q worker)" 10.9.1.2
 }
 
 for release in "$@"; do
