@@ -9,7 +9,7 @@ use skep_logic::command::Command;
 use skep_model::compose_labels;
 use skep_model::data_name::DataName;
 use skep_model::kind::ServiceKind;
-use skep_model::service::{Labels, Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
+use skep_model::service::{Mode, Mount, MountKind, Service, ServiceSpec, TaskSpec};
 use skep_model::task::{Task, TaskState};
 use skep_model::volume::ClaimCommand;
 use skep_model::volume_move::VolumeMove;
