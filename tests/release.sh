@@ -11,7 +11,7 @@ cd "$top"
 . tests/lib/tools.sh
 . tests/lib/machine.sh
 
-# What ring and musl only enter where they have found the processor to have it, and what the unwinder has for others.
+# What AWS-LC and musl only enter where they have found the processor to have it, and what the unwinder has for others.
 DETECTED='neon|armv8|_hw$|_hw_|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
 [ $# -gt 0 ] || set -- x86_64 aarch64 armv7 armv6

@@ -163,7 +163,6 @@ const BANNED_CRATES: &[&str] = &[
     "native-tls",
     "async-global-executor",
     "zbus",
-    "aws-lc-sys",
     // Only gzip and zstd layers are supported.
     "brotli",
     "bzip2",

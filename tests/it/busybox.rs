@@ -67,7 +67,7 @@ pub(crate) fn archive_for(
     tar.args(["--sort=name", "--mtime=2020-01-01", "-C"]).arg(root);
     run_checked(tar.arg("-cf").arg(stage.join("layer.tar")).arg("."));
     let layer = fs::read(stage.join("layer.tar")).expect("layer");
-    let sum = ring::digest::digest(&ring::digest::SHA256, &layer);
+    let sum = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &layer);
     let digest: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     let config = serde_json::json!({
         "architecture": architecture,

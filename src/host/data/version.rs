@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK, S_IFMT};
-use ring::digest::{Context, SHA256};
 use skep_base::hex;
 use skep_model::edits::DIRECTORY;
 use skep_model::engine::volume::DataVersion;

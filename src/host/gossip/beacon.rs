@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 use skep_base::time::{Span, Time};
 use skep_os::entropy;
 

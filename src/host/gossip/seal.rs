@@ -11,8 +11,8 @@
 //! counter only increases. This relies on neither a clock nor a file: boards have no real-time
 //! clock, and an SD card restored from a backup would repeat counters.
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::{digest, hkdf};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::{digest, hkdf};
 
 /// Bytes of a cluster key.
 pub(crate) const KEY_BYTES: usize = 32;

@@ -5,8 +5,8 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 
+use aws_lc_rs::digest::{Context, SHA256};
 use log::warn;
-use ring::digest::{Context, SHA256};
 use skep_model::image::digest::Digest;
 
 use super::decode::{HashingReader, digest_of, finish};

@@ -2,7 +2,7 @@
 
 use std::io::{self, Read};
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use skep_model::image::digest::Digest;
 
 /// A reader that hashes and counts the bytes read through it.

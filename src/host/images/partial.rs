@@ -10,8 +10,8 @@ use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use aws_lc_rs::digest::{Context, SHA256};
 use log::warn;
-use ring::digest::{Context, SHA256};
 use skep_base::io_error::ignore_not_found;
 use skep_model::image::digest::Digest;
 

@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use ring::digest::{Context, SHA256};
+use aws_lc_rs::digest::{Context, SHA256};
 use skep_archive::{Kind, header};
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;

@@ -43,7 +43,6 @@ pub use self::listen::{AuthorizedCall, HandshakeError, Incoming, IncomingCall, L
 pub use self::outbox::{Outbox, OutboxReceiver};
 pub use self::relay::RelayError;
 pub use self::resolve::{ResolveError, is_host_name, resolve};
-pub(crate) use tls::ring_provider;
 
 /// The default manager port.
 pub const PORT: u16 = skep_model::address::RPC_PORT;

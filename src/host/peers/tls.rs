@@ -8,10 +8,10 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::cipher_suite::{
+use rustls::crypto::aws_lc_rs::cipher_suite::{
     TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256,
 };
-use rustls::crypto::ring::{kx_group, sign};
+use rustls::crypto::aws_lc_rs::{default_provider, kx_group, sign};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -91,14 +91,16 @@ fn certified_key(credentials: &Credentials) -> Result<CertifiedKey, Error> {
     Ok(CertifiedKey::new(chain.map(|der| CertificateDer::from(der.to_vec())).collect(), key))
 }
 
-/// Offers one key exchange and the cipher suite that is fastest on both sides, since all peers run
-/// skep. AES is only offered with hardware support, which small boards lack. ChaCha20 needs none.
+/// Offers a post-quantum key exchange, and the cipher suite that is fastest on both sides. AES is
+/// only offered with hardware support, which small boards lack. ChaCha20 needs none.
 fn provider(has_aes: bool) -> CryptoProvider {
     let mut cipher_suites = vec![TLS13_CHACHA20_POLY1305_SHA256];
     if has_aes {
         cipher_suites.insert(0, TLS13_AES_128_GCM_SHA256);
     }
-    CryptoProvider { cipher_suites, kx_groups: vec![kx_group::X25519], ..ring_provider() }
+    // Release 0.10.0 has only X25519. The next release drops that group.
+    let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
+    CryptoProvider { cipher_suites, kx_groups, ..default_provider() }
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -116,14 +118,8 @@ fn has_aes() -> bool {
     false
 }
 
-/// The algorithms of ring, which all TLS in skep uses.
-#[expect(deprecated, reason = "its replacement, aws-lc-rs, would be a second crypto library")]
-pub(crate) fn ring_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
-}
-
 fn algorithms() -> WebPkiSupportedAlgorithms {
-    ring_provider().signature_verification_algorithms
+    default_provider().signature_verification_algorithms
 }
 
 #[derive(Debug)]
@@ -235,7 +231,7 @@ impl ClientCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
-    use rustls::{CipherSuite, ClientConnection, ServerConnection};
+    use rustls::{CipherSuite, ClientConnection, HandshakeKind, NamedGroup, ServerConnection};
     use skep_base::id::{ClusterId, NodeId};
     use skep_base::time::Wall;
     use skep_model::node::Role;
@@ -254,18 +250,18 @@ mod tests {
         Credentials::new(key, certificate, vec![authority.root().clone()], Wall(0)).unwrap()
     }
 
-    /// The negotiated suite, given whether each side has AES instructions.
-    fn negotiated_suite(client_has_aes: bool, server_has_aes: bool) -> Option<CipherSuite> {
+    /// The client's connection after a handshake between the two providers.
+    fn connect(client: CryptoProvider, server: CryptoProvider) -> ClientConnection {
         let credentials = credentials();
         let accept = AcceptPolicy::Trusted(Trust::new(credentials.roots().to_vec()).unwrap());
         let verifier = Arc::new(Verifier { accept, algorithms: algorithms() });
-        let client = ClientConfig::builder_with_provider(Arc::new(provider(client_has_aes)))
+        let client = ClientConfig::builder_with_provider(Arc::new(client))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .dangerous()
             .with_custom_certificate_verifier(verifier)
             .with_no_client_auth();
-        let server = ServerConfig::builder_with_provider(Arc::new(provider(server_has_aes)))
+        let server = ServerConfig::builder_with_provider(Arc::new(server))
             .with_protocol_versions(&[&TLS13])
             .unwrap()
             .with_no_client_auth()
@@ -284,7 +280,22 @@ mod tests {
             client.read_tls(&mut &to_client[..]).unwrap();
             client.process_new_packets().unwrap();
         }
-        client.negotiated_cipher_suite().map(|suite| suite.suite())
+        client
+    }
+
+    #[test]
+    fn the_key_exchange_is_post_quantum_unless_the_peer_runs_0_10() {
+        let current = || provider(false);
+        let previous = || CryptoProvider { kx_groups: vec![kx_group::X25519], ..current() };
+        for (client, server, expected) in [
+            (current(), current(), NamedGroup::X25519MLKEM768),
+            (current(), previous(), NamedGroup::X25519),
+            (previous(), current(), NamedGroup::X25519),
+        ] {
+            let connection = connect(client, server);
+            assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), expected);
+            assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full), "no second hello");
+        }
     }
 
     #[test]
@@ -293,7 +304,8 @@ mod tests {
             (CipherSuite::TLS13_AES_128_GCM_SHA256, CipherSuite::TLS13_CHACHA20_POLY1305_SHA256);
         let combinations = [(true, true), (true, false), (false, true), (false, false)];
         let negotiated_suite = combinations.map(|(client_has_aes, server_has_aes)| {
-            negotiated_suite(client_has_aes, server_has_aes)
+            let connection = connect(provider(client_has_aes), provider(server_has_aes));
+            connection.negotiated_cipher_suite().map(|suite| suite.suite())
         });
         assert_eq!(negotiated_suite, [aes, chacha, chacha, chacha].map(Some));
         // The real configuration follows this CPU's features.

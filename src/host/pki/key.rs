@@ -1,8 +1,8 @@
 //! A node's key pair and certificate signing request (CSR).
 
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
-use ring::digest::{SHA256, digest};
-use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use skep_base::id::NodeId;
 
@@ -140,6 +140,20 @@ mod tests {
         let mut mixed = request;
         mixed[at..at + 65].copy_from_slice(&theirs.point);
         assert_eq!(SigningRequest::parse(&mixed), Err(PkiError::RequestSignature));
+    }
+
+    /// After a rollback, release 0.10.0 reads the keys of this release. It accepts only PKCS#8
+    /// version 1, with the public key and without a second name of the curve.
+    #[test]
+    fn a_new_key_has_the_layout_that_0_10_reads() {
+        let key = NodeKey::generate().unwrap();
+        let (header, rest) = key.pkcs8().split_at(36);
+        assert_eq!(
+            skep_base::hex::encode(header),
+            "308187020100301306072a8648ce3d020106082a8648ce3d030107046d306b0201010420"
+        );
+        let public_key = key.key_pair().unwrap().public_key_raw().to_vec();
+        assert_eq!(rest[32..], [vec![0xa1, 0x44, 0x03, 0x42, 0x00], public_key].concat());
     }
 
     #[test]

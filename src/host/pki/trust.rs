@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use skep_base::id::{ClusterId, NodeId};
 use skep_base::sync::RwLock;
@@ -96,7 +96,7 @@ impl Root {
         // webpki requires a time. Use `not_before`, at which every certificate is valid.
         let first = Duration::from_micros(info.validity.not_before.0);
         leaf.verify_for_usage(
-            &[webpki::ring::ECDSA_P256_SHA256],
+            &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
             &[anchor],
             &[],
             UnixTime::since_unix_epoch(first),

@@ -13,7 +13,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use skep_base::encoding::wire::Kind;
 use skep_base::hex;
 use skep_base::io_error::ignore_not_found;

@@ -17,8 +17,8 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::aead::NONCE_LEN;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use ring::aead::NONCE_LEN;
 use skep_model::address::RPC_PORT;
 use skep_model::site::file::SiteKey;
 use skep_model::site::{Answer, Instance, Message, Question, Standing};

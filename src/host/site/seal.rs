@@ -8,8 +8,10 @@
 
 use std::io;
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::aead::{
+    Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey,
+};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use skep_model::site::file::SiteKey;
 use skep_model::site::{MESSAGE_BYTES, Message};
 use skep_os::entropy;

@@ -3,9 +3,9 @@
 //! Invariant: a (key, nonce) pair encrypts at most once. Every file derives its key from a fresh
 //! salt, and its counter only increases, even across failed writes.
 
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
-use ring::hkdf::{HKDF_SHA256, Salt};
-use ring::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 
 /// Bytes of a salt.
 pub(super) const SALT_BYTES: usize = 32;
@@ -81,7 +81,7 @@ impl FileKey {
     ) -> Option<&'a [u8]> {
         match self.0.open_in_place(nonce(counter), Aad::from(aad), sealed) {
             Ok(text) => Some(text),
-            Err(ring::error::Unspecified) => None,
+            Err(aws_lc_rs::error::Unspecified) => None,
         }
     }
 }

@@ -33,7 +33,7 @@ fn push_one(project: &Project<'_>, tag: &str, architecture: &str, version: &str)
 
 fn descriptor(node: &Node, tag: &str, media_type: &str, architecture: &str) -> serde_json::Value {
     let bytes = curl(node, tag, &["-H", &format!("Accept: {media_type}")]);
-    let sum = ring::digest::digest(&ring::digest::SHA256, &bytes);
+    let sum = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
     let digest: String = sum.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
     json!({
         "mediaType": media_type, "size": bytes.len(), "digest": format!("sha256:{digest}"),

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use serde_json::json;
 
 /// A tar stream being written.

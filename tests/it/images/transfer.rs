@@ -179,7 +179,7 @@ fn a_worker_can_fetch_only_the_images_of_its_tasks() {
     let other = manager.dir.join("busybox.tar");
     manager.load_busybox("private:1");
     let layer = run_checked(manager.command("tar").arg("-xOf").arg(other).arg("config.json"));
-    let private = ring::digest::digest(&ring::digest::SHA256, &layer.stdout);
+    let private = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &layer.stdout);
     let private = Digest(private.as_ref().try_into().unwrap());
 
     let is_served = |from, blob| {

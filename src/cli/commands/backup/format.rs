@@ -24,7 +24,7 @@
 //! here depend only on their arguments.
 
 use argon2::{Algorithm, Argon2, Params, Version};
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use skep_base::encoding::wire::SNAPSHOT_BYTES_MAX;
 
 const MAGIC: &[u8; 12] = b"skep-backup\0";

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 
 use super::http::{Refusal, Request};
 use crate::error::{CliError, plain};
@@ -32,7 +32,7 @@ pub(super) fn new_token() -> Result<String, CliError> {
 
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// The token is checked through its HMAC, which ring compares in constant time.
+    /// The token is checked through its HMAC, which the library compares in constant time.
     key: hmac::Key,
     tag: hmac::Tag,
     /// The accepted host names.

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use ring::digest::{SHA256, digest};
+use aws_lc_rs::digest::{SHA256, digest};
 use skep_model::engine::upgrade::{ARCHIVE_SUFFIX, FILE_BYTES_MAX, NodeUpgrade, PACKAGE_SUFFIX};
 use skep_model::image::digest::Digest;
 

@@ -277,7 +277,7 @@ impl Volumes {
     #[must_use]
     pub fn anonymous_name(task: TaskId, target: &str) -> DataName {
         let target = normalize_target(target);
-        let digest = ring::digest::digest(&ring::digest::SHA256, target.as_bytes());
+        let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, target.as_bytes());
         let suffix = hex::encode(&digest.as_ref()[..16]);
         DataName::new(format!("{:032x}{suffix}", task.0.0))
     }

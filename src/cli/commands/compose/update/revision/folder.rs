@@ -258,7 +258,7 @@ fn sha256(path: &Path) -> io::Result<Digest> {
         return Err(io::Error::other("it is not a regular file"));
     }
     let mut reader = BufReader::with_capacity(1 << 16, File::open(path)?);
-    let mut context = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut context = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     while let chunk @ [_, ..] = reader.fill_buf()? {
         context.update(chunk);
         let length = chunk.len();
