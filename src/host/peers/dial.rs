@@ -109,19 +109,20 @@ impl Endpoint {
         call: Call,
     ) -> Result<OutgoingCall, DialError> {
         let socket = connect_tcp(address).await?;
-        self.call_on(socket, address, expected, call).await
+        let config = Arc::clone(&self.current().client);
+        let stream = start_tls(socket, address, config, server_name(expected)).await?;
+        self.call_on(Box::new(stream), address, expected, call).await
     }
 
-    /// Runs the TLS and `Hello` handshakes on a socket that is connected to `address`.
+    /// Verifies the server of a new TLS session, and runs the `Hello` handshake. The stream is boxed
+    /// to keep the future small.
     pub(super) async fn call_on(
         &self,
-        socket: Socket<TcpStream>,
+        stream: Box<ClientStream>,
         address: SocketAddr,
         expected: ExpectedPeer,
         call: Call,
     ) -> Result<OutgoingCall, DialError> {
-        let config = Arc::clone(&self.current().client);
-        let stream = start_tls(socket, address, config, server_name(expected)).await?;
         let server = self.verify_server(&stream, address, expected)?;
         let node = server.identity.node;
         // A removed peer is only dialled to notify it.
@@ -130,7 +131,8 @@ impl Endpoint {
             node,
             issued: server.certificate.issued,
         });
-        let connection = Connection::new(TlsStream::Client(stream), Side::Responder, authorization);
+        let connection =
+            Connection::new(TlsStream::Client(*stream), Side::Responder, authorization);
         let connection = send_hello(address, connection, call).await?;
         Ok(OutgoingCall { server, connection })
     }

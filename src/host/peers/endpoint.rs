@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rustls::client::{ClientSessionMemoryCache, Resumption};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ServerConfig};
 use skep_base::id::NodeId;
@@ -13,6 +14,10 @@ use skep_os::clock;
 
 use super::tls::{self, AcceptPolicy};
 use crate::pki::{Credentials, PkiError, Trust};
+
+/// The size of the client's session cache. rustls reserves 8 tickets for each server, and a manager
+/// calls up to 100 nodes.
+const TICKETS_MAX: usize = 8 * 128;
 
 /// Time sources of an endpoint.
 #[derive(Clone)]
@@ -51,6 +56,10 @@ struct Shared {
 pub(super) struct TlsConfigs {
     pub(super) node: NodeId,
     pub(super) client: Arc<ClientConfig>,
+    /// Like `client`, but without the post-quantum key exchange. Only [`super::resume`] uses it.
+    pub(super) resuming_client: Arc<ClientConfig>,
+    /// The session cache of both clients.
+    pub(super) sessions: Arc<ClientSessionMemoryCache>,
     pub(super) server: Arc<ServerConfig>,
 }
 
@@ -141,11 +150,19 @@ impl Endpoint {
 impl TlsConfigs {
     fn new(credentials: &Credentials, trust: &Trust) -> Result<Self, PkiError> {
         let failed = |err| unusable(&err);
-        let client = tls::client(AcceptPolicy::Trusted(trust.clone()), Some(credentials));
+        let clients = tls::clients(AcceptPolicy::Trusted(trust.clone()), Some(credentials));
+        let sessions = Arc::new(ClientSessionMemoryCache::new(TICKETS_MAX));
+        let with_cache = |mut config: ClientConfig| {
+            config.resumption = Resumption::store(sessions.clone());
+            Arc::new(config)
+        };
+        let [client, resuming_client] = clients.map_err(failed)?.map(with_cache);
         let server = tls::server(trust.clone(), credentials);
         Ok(Self {
             node: credentials.verified().identity.node,
-            client: Arc::new(client.map_err(failed)?),
+            client,
+            resuming_client,
+            sessions,
             server: Arc::new(server.map_err(failed)?),
         })
     }

@@ -24,6 +24,7 @@ mod listen;
 mod outbox;
 mod relay;
 mod resolve;
+mod resume;
 mod tls;
 
 use std::future::Future;

@@ -66,11 +66,16 @@ impl Endpoint {
         call: Call,
     ) -> Result<OutgoingCall, DialError> {
         let failed = |source| DialError::Relayed { address: relay, node, source };
-        let socket =
-            Box::pin(self.request_connection(relay, relay_node, node)).await.map_err(failed)?;
-        let called = Box::pin(self.call_on(socket, relay, ExpectedPeer::Member(node), call)).await;
-        called.map_err(|err| match err {
-            DialError::Refused { .. } => err,
+        let connect = || async {
+            Box::pin(self.request_connection(relay, relay_node, node)).await.map_err(failed)
+        };
+        let expected = ExpectedPeer::Member(node);
+        let called = Box::pin(async {
+            let stream = self.resume_or_start_tls(connect, relay, server_name(expected)).await?;
+            self.call_on(Box::new(stream), relay, expected, call).await
+        });
+        called.await.map_err(|err| match err {
+            DialError::Refused { .. } | DialError::Relayed { .. } => err,
             DialError::NotANode { .. } | DialError::ResponseTimeout { .. } => {
                 failed(RelayError::NoDaemon)
             }

@@ -42,16 +42,30 @@ pub(super) fn client(
     accept: AcceptPolicy,
     credentials: Option<&Credentials>,
 ) -> Result<ClientConfig, Error> {
-    let config = ClientConfig::builder_with_provider(Arc::new(provider(has_aes())))
-        .with_protocol_versions(&[&TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Verifier { accept, algorithms: algorithms() }));
-    Ok(match credentials {
-        Some(credentials) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(
-            certified_key(credentials)?,
-        ))),
-        None => config.with_no_client_auth(),
-    })
+    clients(accept, credentials).map(|[client, _resuming]| client)
+}
+
+/// The [`client`] configuration, and one that offers only X25519. They share their verifier and their
+/// certificate, so that each can resume the sessions of the other.
+pub(super) fn clients(
+    accept: AcceptPolicy,
+    credentials: Option<&Credentials>,
+) -> Result<[ClientConfig; 2], Error> {
+    let verifier = Arc::new(Verifier { accept, algorithms: algorithms() });
+    let builder = |provider| {
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider));
+        let builder = builder.with_protocol_versions(&[&TLS13])?.dangerous();
+        Ok::<_, Error>(builder.with_custom_certificate_verifier(verifier.clone()))
+    };
+    let mut client = builder(provider(has_aes()))?.with_no_client_auth();
+    if let Some(credentials) = credentials {
+        client.client_auth_cert_resolver =
+            Arc::new(SingleCertAndKey::from(certified_key(credentials)?));
+    }
+    let classical = CryptoProvider { kx_groups: vec![kx_group::X25519], ..provider(has_aes()) };
+    let resuming =
+        builder(classical)?.with_client_cert_resolver(client.client_auth_cert_resolver.clone());
+    Ok([client, resuming])
 }
 
 /// The server configuration. The server presents its roots with its certificate, so that a joining
@@ -98,7 +112,7 @@ fn provider(has_aes: bool) -> CryptoProvider {
     if has_aes {
         cipher_suites.insert(0, TLS13_AES_128_GCM_SHA256);
     }
-    // Release 0.10.0 has only X25519. The next release drops that group.
+    // X25519 alone is for resumed sessions (see `resume`), and for nodes of release 0.10.0.
     let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
     CryptoProvider { cipher_suites, kx_groups, ..default_provider() }
 }

@@ -59,7 +59,7 @@ impl TlsConnector {
             }
             roots.add_parsable_certificates(trusted.iter().cloned());
         }
-        let provider = rustls::crypto::aws_lc_rs::default_provider();
+        let provider = crypto::aws_lc_rs::default_provider();
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Verifier { roots, trusted, is_insecure, algorithms };
         let config = ClientConfig::builder_with_provider(provider.into())

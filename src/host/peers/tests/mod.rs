@@ -3,6 +3,7 @@
 mod authentication;
 mod hostile;
 mod join_and_renew;
+mod resume;
 mod transport;
 
 use std::net::{Ipv4Addr, SocketAddr};
