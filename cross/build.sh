@@ -60,6 +60,9 @@ need_rust_source() {
 
 # Leaves out unwinding and the backtrace printer, which needs symbols, and selects the small sort algorithms.
 std=(-Z "build-std=std,panic_abort" -Z build-std-features=optimize_for_size)
+# Each process relocates the source location of every panic, and so holds a private copy. Without the locations
+# inside dependencies, every shim is 36 KiB smaller. A panic in skep's own code still names its line.
+dependencies=(-Z profile-rustflags --config 'profile.release.package."*".rustflags=["-Zlocation-detail=none"]')
 # The release profile aborts, so nothing ever reads the unwind tables: a tenth of the file.
 link=(-C force-unwind-tables=no -C link-self-contained=no)
 # Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
@@ -93,7 +96,7 @@ build() {
   local zigbuild=(env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
     "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" RUSTC_BOOTSTRAP=1 MALLOC_CONF=thp:always \
     CARGO_PROFILE_RELEASE_STRIP=none CARGO_TARGET_DIR="$cache/build" \
-    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" "${std[@]}")
+    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" "${std[@]}" "${dependencies[@]}")
   "${zigbuild[@]}" --bin skep
   mkdir -p "$cache/symbols" dist
   cp "$cache/build/$triple/release/skep" "$cache/symbols/$name"
