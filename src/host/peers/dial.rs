@@ -98,7 +98,7 @@ pub enum DialError {
 
 impl Endpoint {
     /// Dials `address` and verifies that the peer is the `expected` one. Takes at most [`DIAL_TIMEOUT`]
-    /// plus twice [`HANDSHAKE_TIMEOUT`].
+    /// plus twice [`HANDSHAKE_TIMEOUT`], and one more of each if a member has forgotten the session.
     ///
     /// The validity period of the server's certificate is not checked. A manager holds the root
     /// key, so expiry protects nothing, and a client whose clock is ahead must be able to renew.
@@ -108,9 +108,13 @@ impl Endpoint {
         expected: ExpectedPeer,
         call: Call,
     ) -> Result<OutgoingCall, DialError> {
-        let socket = connect_tcp(address).await?;
-        let config = Arc::clone(&self.current().client);
-        let stream = start_tls(socket, address, config, server_name(expected)).await?;
+        let name = server_name(expected);
+        // Each request to a member is a call of its own, so those handshakes must be small.
+        let stream = if matches!(expected, ExpectedPeer::Member(_)) {
+            Box::pin(self.resume_or_start_tls(|| connect_tcp(address), address, name)).await?
+        } else {
+            connect_tls(address, Arc::clone(&self.current().client), name).await?
+        };
         self.call_on(Box::new(stream), address, expected, call).await
     }
 
@@ -155,9 +159,9 @@ impl Endpoint {
 /// TLS sessions are cached by server name, and an all-digit name is invalid.
 pub(super) fn server_name(expected: ExpectedPeer) -> String {
     match expected {
-        ExpectedPeer::Node(node) | ExpectedPeer::Member(node) | ExpectedPeer::Former(node) => {
-            format!("node-{node}")
-        }
+        ExpectedPeer::Node(node) | ExpectedPeer::Former(node) => format!("node-{node}"),
+        // The cache also has the last key exchange of each name, which differs for these calls.
+        ExpectedPeer::Member(node) => format!("member-{node}"),
         ExpectedPeer::AnyManager => ANY_NAME.to_owned(),
     }
 }

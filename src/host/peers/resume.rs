@@ -1,7 +1,10 @@
-//! Keeps the handshakes of relayed calls small, because they may cross a metered link.
+//! Keeps the handshakes of repeated calls to a node small.
 //!
-//! The post-quantum key exchange adds 2.3 kB to a handshake, which would nearly double the cost of a
-//! cluster check. A resumed TLS session does not need it: its keys also depend on a secret of the
+//! The post-quantum key exchange adds 2.3 kB to a handshake. That would nearly double the cost of a
+//! cluster check on a metered link, and the check could not reach a node whose path loses full-size
+//! packets.
+//!
+//! A resumed TLS session does not need that exchange: its keys also depend on a secret of the
 //! earlier session.
 //!
 //! **Invariant:** a handshake that has offered only X25519 is used only if it has resumed a session.

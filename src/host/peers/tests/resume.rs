@@ -1,4 +1,4 @@
-//! The small handshake of relayed calls.
+//! The small handshake of repeated calls.
 
 use rustls::NamedGroup::{self, X25519, X25519MLKEM768};
 
