@@ -12,7 +12,7 @@ cd "$top"
 . tests/lib/machine.sh
 
 # What AWS-LC and musl only enter where they have found the processor to have it, and what the unwinder has for others.
-DETECTED='neon|armv8|_hw$|_hw_|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
+DETECTED='neon|armv8|_hw[_>]|gcm_[a-z]+_v8|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
 [ $# -gt 0 ] || set -- x86_64 aarch64 armv7 armv6
 need_packages qemu-arm-static:qemu-user-static zstd:zstd readelf:binutils llvm-objdump:llvm python3:python3 curl:curl sha256sum:coreutils
