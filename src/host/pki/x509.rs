@@ -130,5 +130,14 @@ mod tests {
         let params = CertificateParams::default();
         assert_eq!(point(params.self_signed(&key).unwrap().der()), None);
         assert_eq!(request(params.serialize_request(&key).unwrap().der()), None);
+
+        // A P-384 point is also too long. This key has a P-256 point, but it names another curve.
+        let mut bytes = self_signed(|_params| {});
+        let p256 = rfc5912::SECP_256_R_1;
+        let oid = p256.as_bytes();
+        let start = bytes.windows(oid.len()).position(|window| window == oid).unwrap();
+        bytes[start + oid.len() - 1] ^= 1;
+        assert!(certificate(&bytes).is_some());
+        assert_eq!(point(&bytes), None);
     }
 }
