@@ -259,7 +259,10 @@ mod tests {
             [Mismatch::Outdated, Mismatch::OtherDisk, Mismatch::Covered, Mismatch::Missing]
         {
             let problem = mismatch.explain(&"db".into(), THIS_NODE);
-            assert!(problem.remedy.iter().all(|it| !it.command.contains(THIS_NODE)), "{problem}");
+            // A command may have the name with or without shell escapes.
+            for name in [THIS_NODE, &argument(THIS_NODE)] {
+                assert!(problem.commands().all(|command| !command.contains(name)), "{problem}");
+            }
         }
     }
 
