@@ -16,7 +16,8 @@ $ip -n two route add default via 10.9.1.1
 date -s '2040-01-01 00:00' >/dev/null
 skep daemon >/tmp/first.log 2>&1 &
 daemon=$!
-within 60 skep -H unix:///run/skep/skep.sock version || failed "the daemon does not answer"
+# The first start makes the emulated kernel load thirty modules, which takes about a minute.
+within 180 skep -H unix:///run/skep/skep.sock version || failed "the daemon does not answer"
 skep init --advertise-addr 10.9.1.1 >/dev/null || failed "init"
 skep service create --quiet --detach --name web --publish 80:80 skep/hello || failed "service create"
 within 120 runs web || failed "no image was unpacked and run"
