@@ -277,8 +277,18 @@ routes! {
     Project: Full,
     /// `POST /skep/project`
     ProjectUpdate: Full,
-    /// `GET /skep/update-lock`, which Docker does not have
-    UpdateLock: ReadOnly,
+    /// `GET /skep/rollout`, which Docker does not have
+    Rollout: Full,
+    /// `POST /skep/rollout`
+    RolloutStart: Full,
+    /// `POST /skep/rollout-action`, which Docker does not have
+    RolloutAction: Full,
+    /// `GET /skep/folder-result`, which Docker does not have
+    FolderResult: Full,
+    /// `POST /skep/folder-result`
+    FolderResultUpdate: Full,
+    /// `POST /skep/standby-round`, which Docker does not have
+    StandbyRound: Full,
     /// `POST /skep/project-standby`, which Docker does not have
     ProjectStandbyAdd: Full,
     /// A Docker endpoint that skep does not implement.
@@ -369,7 +379,8 @@ fn get<'a>(method: &str, first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "restore-points") => Route::RestorePoints,
         ("skep", "detached-copies") => Route::DetachedCopies,
         ("skep", "project") => Route::Project,
-        ("skep", "update-lock") => Route::UpdateLock,
+        ("skep", "rollout") => Route::Rollout,
+        ("skep", "folder-result") => Route::FolderResult,
         ("skep", "project-files") => Route::ProjectFiles,
         ("skep", "image-variants") => Route::ImageVariants,
         ("skep", "removed-services") => Route::RemovedServices,
@@ -441,6 +452,10 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "clear-alarm") => Route::AlarmClear,
         ("skep", "detached-copies") => Route::DetachedCopyChange,
         ("skep", "project") => Route::ProjectUpdate,
+        ("skep", "rollout") => Route::RolloutStart,
+        ("skep", "rollout-action") => Route::RolloutAction,
+        ("skep", "folder-result") => Route::FolderResultUpdate,
+        ("skep", "standby-round") => Route::StandbyRound,
         ("skep", "project-standby") => Route::ProjectStandbyAdd,
         ("skep", "project-files") => Route::ProjectFilesUpdate,
         ("skep", "pinned-tag") => Route::PinnedTag,

@@ -97,6 +97,11 @@ impl CliError {
         matches!(self, Self::Daemon { status: 404, .. })
     }
 
+    /// Whether another client has written the same object first.
+    pub(crate) const fn is_conflict(&self) -> bool {
+        matches!(self.code(), ErrorCode::AlreadyExists | ErrorCode::OutOfSequence)
+    }
+
     pub(crate) const fn code(&self) -> ErrorCode {
         match self {
             Self::Daemon { code, .. } | Self::Coded(CodedError { code, .. }) => *code,

@@ -15,6 +15,7 @@ extern crate skep_base;
 
 pub mod args;
 mod attach;
+mod backup_lock;
 mod client;
 mod commands;
 mod context;
@@ -39,7 +40,6 @@ pub mod parse;
 mod poll;
 mod tasks;
 mod text;
-mod update_lock;
 
 use std::io::{self, Write};
 use std::path::Path;

@@ -14,6 +14,7 @@ use skep_model::network::NetworkSpec;
 use skep_model::node::{NodeDescription, NodeSpec, Role};
 use skep_model::payload::Annotations;
 use skep_model::problem::Problem;
+use skep_model::rollout::RolloutCommand;
 use skep_model::spec_check::ValidSpec;
 use skep_model::standby::StandbyCommand;
 use skep_model::volume::ClaimCommand;
@@ -123,6 +124,8 @@ pub enum Command {
     Standby(#[serde(serialize_with = "Since::<9>::variant")] StandbyCommand),
     /// Stops or starts one replica.
     Replica(#[serde(serialize_with = "Since::<11>::variant")] ReplicaCommand),
+    /// Starts, aborts or ends the update of a project.
+    Rollout(#[serde(serialize_with = "Since::<14>::variant")] RolloutCommand),
 }
 
 /// A secret or config to create.

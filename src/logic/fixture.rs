@@ -146,6 +146,8 @@ pub(crate) fn task(id: u128, service: u128) -> Task {
         spec: spec("web", "image", 1).task,
         spec_version: 1,
         service_labels: BTreeMap::new(),
+        gate: None,
+        trial: None,
         ports: Vec::new(),
         addresses: Vec::new(),
         desired: TaskState::Running,

@@ -13,7 +13,7 @@
 //! | [`volume_moves`], [`dispatcher`] | the leader's move coordinator, and its end of the sessions |
 //! | [`manager`] | the Raft log, the write pipeline and the commands for services |
 //! | `txn` | the transactions of the other commands |
-//! | [`restore`], [`project`] | cluster restore and takeover; the state of a Compose project |
+//! | [`restore`], [`project`], `rollout` | cluster restore and takeover; the state of a Compose project; its updates |
 //! | [`orchestrator`], [`worker`], [`volume_usage`] | the tasks that should exist; a node's tasks; problems with volumes |
 //! | [`data`], [`images`], [`trust`] | where data is and may be; which node fetches an image; the cluster's CAs |
 //! | [`scheduler`], [`allocator`], [`mesh`], [`command`], … | placement, addresses, routes, and the requests to a manager |
@@ -44,6 +44,7 @@ pub mod project;
 mod restart_backoff;
 pub mod restore;
 pub mod restore_state;
+mod rollout;
 pub mod scheduler;
 pub mod security;
 pub mod site;

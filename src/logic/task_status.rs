@@ -3,6 +3,7 @@
 use skep_base::time::Wall;
 use skep_model::data_name::DataName;
 use skep_model::problem::Problem;
+use skep_model::rollout::{HookState, TaskProgress};
 use skep_model::status::Condition;
 use skep_model::task::{TaskState, TaskStatus};
 
@@ -24,6 +25,7 @@ pub(crate) fn status(state: TaskState, timestamp: Wall, message: &str) -> TaskSt
         ports: Vec::new(),
         condition: None,
         is_final_exit: false,
+        progress: TaskProgress::default(),
     }
 }
 
@@ -32,6 +34,11 @@ pub(crate) fn truncate_status(mut status: TaskStatus) -> TaskStatus {
     status.message.truncate(status.message.floor_char_boundary(STATUS_TEXT_MAX));
     status.err = status.err.truncated(STATUS_TEXT_MAX);
     status.ports.truncate(STATUS_PORTS_MAX);
+    if let Some(run) = &mut status.progress.hooks
+        && let HookState::Failed(problem) = &mut run.state
+    {
+        *problem = std::mem::take(problem).truncated(STATUS_TEXT_MAX);
+    }
     if let Some(Condition::AwaitsData { name, .. }) = &mut status.condition
         && name.as_str().len() > STATUS_TEXT_MAX
     {

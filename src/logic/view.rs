@@ -7,6 +7,7 @@ use skep_base::id::NodeId;
 use skep_model::cluster::Cluster;
 use skep_model::data_name::DataName;
 use skep_model::dispatcher::Dispatcher;
+use skep_model::folder_result::FolderResults;
 use skep_model::network::Network;
 use skep_model::node::{Node, NodeState};
 use skep_model::payload;
@@ -16,6 +17,7 @@ use skep_model::standby::Standby;
 use skep_model::task::Task;
 use skep_model::volume_move::VolumeMove;
 
+use crate::store::StoredRollout;
 use crate::volume_record::VolumeRecord;
 
 /// The cluster's objects at one index, each table in id order.
@@ -54,9 +56,24 @@ pub struct View {
     /// Unfinished and recent volume moves, oldest first.
     pub volume_moves: Vec<VolumeMove>,
     pub standbys: Vec<Standby>,
+    /// The last rollout of each project.
+    pub rollouts: Vec<StoredRollout>,
+    /// The encoded [`FolderResults`], if there are any.
+    pub folder_results: Option<Arc<Resource>>,
 }
 
 impl View {
+    #[must_use]
+    pub fn rollout(&self, project: &str) -> Option<&StoredRollout> {
+        self.rollouts.iter().find(|stored| stored.state.project == project)
+    }
+
+    #[must_use]
+    pub fn folder_results(&self) -> FolderResults {
+        let stored = self.folder_results.as_ref();
+        stored.and_then(|it| FolderResults::decode(&it.payload).ok()).unwrap_or_default()
+    }
+
     /// Overwrites the states of the nodes that `states` lists.
     pub fn set_node_states(&mut self, states: &BTreeMap<NodeId, NodeState>) {
         for (node, state) in &mut self.nodes {

@@ -3,6 +3,7 @@
 //! These settings are not part of the task spec, so changing them replaces no task. Each task has a
 //! copy of them from the time of its creation. [`crate::engine::deployment`] is their JSON.
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use skep_base::id::NodeId;
 use skep_base::time::Span;
 
 use crate::data_name::DataName;
+use crate::image::digest::Digest;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deployment {
@@ -23,9 +25,9 @@ pub struct Deployment {
     /// The file's `container_name` after a `stack deploy`, or an empty string. `compose up` sets
     /// [`crate::service::ContainerOptions::name`] instead.
     pub container_name: String,
-    /// The hooks that the CLI runs after a start.
+    /// The hooks that the CLI or a rollout runs after a start.
     pub post_start: Vec<Hook>,
-    /// The hooks that the CLI runs before a stop.
+    /// The same before a stop.
     pub pre_stop: Vec<Hook>,
     /// Covers the dependencies that have `restart: true`. The restart stays due until the service is
     /// written, even if the deploy is interrupted.
@@ -47,6 +49,42 @@ pub struct Deployment {
     pub failover_after: Option<Span>,
     /// The mounts with `x-skep.standby: false`.
     pub standby_excluded: Vec<DataName>,
+    /// The file has `pull_policy: never`, so `compose update` asks no registry.
+    pub never_pulls: bool,
+    /// Later updates and deploys skip this image.
+    pub failed_image: Option<Box<FailedImage>>,
+}
+
+/// The last image with which a service has failed in a rollout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct FailedImage {
+    pub image: String,
+    /// The digests of the manifests that its nodes ran of that image and of earlier failed ones,
+    /// oldest first.
+    pub manifests: Vec<String>,
+}
+
+crate::json_keys!(@reflect FailedImage { image, manifests });
+
+impl FailedImage {
+    /// The most manifests. A further one replaces the oldest.
+    const MANIFESTS_MAX: usize = 16;
+
+    /// The record of a service that had the record `earlier`, and now fails with `image`.
+    #[must_use]
+    pub fn after(earlier: Option<&Self>, image: &str, manifests: &[Digest]) -> Self {
+        let mut all = earlier.map(|earlier| earlier.manifests.clone()).unwrap_or_default();
+        all.extend(manifests.iter().map(Digest::to_string));
+        all.drain(..all.len().saturating_sub(Self::MANIFESTS_MAX));
+        Self { image: image.to_owned(), manifests: all }
+    }
+
+    /// Whether it stands for this image, or for one that has one of these manifests.
+    #[must_use]
+    pub fn matches(&self, image: &str, manifests: &BTreeSet<Digest>) -> bool {
+        self.image == image || manifests.iter().any(|it| self.manifests.contains(&it.to_string()))
+    }
 }
 
 /// What the planner of a deploy has decided about a service's local data, besides its named volumes.

@@ -9,7 +9,7 @@ use skep_base::id::{
 use skep_base::time::{Span, Wall};
 
 use super::cluster::Cluster;
-use super::deployment::{DataPlan, Deployment, Hook};
+use super::deployment::{DataPlan, Deployment, FailedImage, Hook};
 use super::entry::{Change, Entry, Precondition};
 use super::kind::ServiceKind;
 use super::name::Name;
@@ -314,6 +314,7 @@ pub fn task() -> Task {
             ports: vec![port(PublishMode::Host)],
             condition: None,
             is_final_exit: false,
+            progress: <_>::default(),
         },
         job_iteration: 6,
         not_before: Some(Wall(9)),
@@ -322,6 +323,8 @@ pub fn task() -> Task {
         container: None,
         standing: <_>::default(),
         is_sole_replica: false,
+        gate: None,
+        trial: None,
         deployment: Default::default(),
         keeps_image_volumes: false,
         standby_lease: None,
@@ -421,6 +424,11 @@ pub fn deployment() -> Deployment {
         pinned_node: Some(NodeId::new(3)),
         failover_after: Some(Span::from_secs(120)),
         standby_excluded: vec!["shop_cache".into()],
+        never_pulls: true,
+        failed_image: Some(Box::new(FailedImage {
+            image: format!("web:1@sha256:{}", "1".repeat(64)),
+            manifests: vec![format!("sha256:{}", "2".repeat(64))],
+        })),
     }
 }
 

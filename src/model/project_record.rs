@@ -1,7 +1,7 @@
 //! What the managers remember of a Compose project, also after its services are removed.
 //!
 //! The record is passive: only a later command or the cluster check reads it. The leader adds the
-//! removed services, and the API writes the rest.
+//! removed services and the outcomes of revisions, and the API writes the rest.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,10 @@ use super::resource::{PAYLOAD_BYTES_MAX, Resource};
 use super::revision::Revisions;
 use super::service::{Labels, Mount, MountKind, Placement, Service, ServiceSpec};
 use super::standby::Settings;
-use super::update_labels::{self, UpdateLabels};
 use crate::data_name::DataName;
-use crate::deployment::RestoredTag;
+use crate::deployment::{FailedImage, RestoredTag};
 use crate::kind::ServiceKind;
-use crate::label;
+use crate::{label, migration};
 
 /// The kind of the store resources. Their name is the project's.
 pub const RESOURCE_KIND: &str = "project";
@@ -108,7 +107,7 @@ pub struct RemovedService {
     pub name: String,
     pub image: String,
     pub placement: Placement,
-    /// Those that name the service, its image and its files, and those of `compose update`.
+    /// Those that name the service, its image and its files.
     pub labels: Labels,
     /// It wrote to a bind or an external volume, which `down --volumes` does not delete.
     pub has_outside_data: bool,
@@ -117,6 +116,8 @@ pub struct RemovedService {
     /// Its image comes from a backup. The next deploy takes no other.
     #[serde(with = "Since::<14>")]
     pub restored: Option<RestoredTag>,
+    #[serde(with = "Since::<14>")]
+    pub failed_image: Option<Box<FailedImage>>,
 }
 
 impl ProjectRecord {
@@ -132,12 +133,8 @@ impl ProjectRecord {
                 label::CONFIG_FILES.name,
             ]
             .contains(&key.as_str())
-                || key.starts_with(update_labels::PREFIX)
+                || migration::is_progress_label(key)
         });
-        // A revision removes such a service only when that part of it has ended.
-        if UpdateLabels::read(&labels).revision_step.is_some_and(|step| !step.has_migrated) {
-            UpdateLabels::edit(&mut labels, UpdateLabels::finish);
-        }
         let is_outside = |mount: &Mount| match &mount.kind {
             MountKind::Bind { .. } | MountKind::BindReadOnly { .. } => true,
             MountKind::Volume { labels, .. } => !label::STACK.is_set(labels),
@@ -152,6 +149,7 @@ impl ProjectRecord {
             has_outside_data: container.mounts.iter().any(|it| !it.read_only && is_outside(it)),
             kind: spec.kind(),
             restored: None,
+            failed_image: spec.deployment.failed_image.clone(),
         });
     }
 

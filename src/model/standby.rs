@@ -74,6 +74,29 @@ pub struct Standby {
     pub wanted: Vec<DataName>,
     #[serde(with = "Since::<14>")]
     pub history: History,
+    /// The last request for a round in this phase.
+    #[serde(with = "Since::<14>")]
+    pub request: Option<RoundRequest>,
+}
+
+/// Asks for a round that starts after this request. A later request replaces it, and its round
+/// serves both.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundRequest {
+    /// The epoch and log index of the request.
+    pub id: u64,
+    /// The round's restore point precedes an update, and so outlasts the history's size limit.
+    pub is_before_update: bool,
+    pub outcome: Option<RoundOutcome>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoundOutcome {
+    /// With the number and the time of the round's restore point, if its node has reported them.
+    Copied(Option<(u64, Wall)>),
+    Failed(Problem),
+    /// The node with the data, or its disk, has failed. A failover may follow.
+    HolderFailed,
 }
 
 crate::named_enum! {
@@ -137,8 +160,7 @@ pub struct Copied {
     pub holder: NodeId,
     /// The volumes and bind sources, sorted.
     pub data: Vec<DataName>,
-    /// The image of each service. A task with another one waits for a restore point. The key
-    /// [`POINT_REQUEST`](super::update_labels::POINT_REQUEST) has the values of that label.
+    /// The image of each service. A task with another one waits for a restore point.
     pub images: Labels,
     pub freshness: Freshness,
 }
@@ -258,6 +280,18 @@ pub enum StandbyCommand {
         step: u64,
         event: HistoryEvent,
     },
+    RequestRound {
+        #[serde(serialize_with = "Since::<14>::variant")]
+        id: u64,
+        is_before_update: bool,
+    },
+    /// Has no effect if a later request has replaced this one.
+    EndRequest {
+        #[serde(serialize_with = "Since::<14>::variant")]
+        step: u64,
+        request: u64,
+        outcome: RoundOutcome,
+    },
 }
 
 /// What the leader asks of a node. Every request is safe to repeat.
@@ -356,6 +390,9 @@ pub struct Summary {
     /// What the standby writes in a day, on average.
     #[serde(skip)]
     pub daily_bytes: Option<u64>,
+    /// The number and the time of the round's restore point.
+    #[serde(skip)]
+    pub point: Option<(u64, Wall)>,
     /// After a round or a slice, the comparison needs more slices. After the fetch of an image, that
     /// fetch is still running.
     #[serde(skip)]
@@ -547,6 +584,12 @@ impl Standby {
     #[must_use]
     pub fn shares_data(&self, other: &Self) -> bool {
         other.copied.data.iter().any(|name| self.covers(name))
+    }
+
+    /// The request that waits for its round.
+    #[must_use]
+    pub fn pending_request(&self) -> Option<&RoundRequest> {
+        self.request.as_ref().filter(|request| request.outcome.is_none())
     }
 
     /// The node that has the restore points.

@@ -17,6 +17,7 @@ use super::resource::Generic;
 use super::service::{ContainerSpec, Labels, Port, Service, TaskSpec};
 use crate::label;
 use crate::problem::Problem;
+use crate::rollout::{Gate, TaskProgress, Trial};
 use crate::status::Condition;
 
 /// A worker stops its `on_disconnect=stop` tasks after this long without contact with a leader,
@@ -93,6 +94,11 @@ pub struct Task {
     /// Extends the lease of a scheduled run, which has `on_disconnect=stop`.
     #[serde(with = "Since::<14>")]
     pub run_stop_after: Option<Span>,
+    /// Set once a rollout has closed the task's project.
+    #[serde(with = "Since::<14>")]
+    pub gate: Option<Gate>,
+    #[serde(with = "Advisory::<14>")]
+    pub trial: Option<Trial>,
 }
 
 impl Task {
@@ -242,6 +248,24 @@ impl Task {
         self.spec.container.options.keep_unhealthy
     }
 
+    /// Whether the task gets clients while it is not healthy, if its service has no healthy task.
+    #[must_use]
+    pub fn may_be_fallback(&self) -> bool {
+        self.keeps_unhealthy() && !self.trial.is_some_and(|trial| trial.awaits_health)
+    }
+
+    /// Whether a rollout keeps the task's clients out.
+    #[must_use]
+    pub const fn is_closed(&self) -> bool {
+        self.closure().is_some()
+    }
+
+    /// The ID of the closure that keeps the task's clients out.
+    #[must_use]
+    pub const fn closure(&self) -> Option<u64> {
+        if let Some(Gate::Closed { id, .. }) = self.gate { Some(id) } else { None }
+    }
+
     /// The task is past scheduling, so its node receives it.
     #[must_use]
     pub fn is_assigned(&self) -> bool {
@@ -365,6 +389,7 @@ pub struct TaskStatus {
     /// ([`super::service::RestartPolicy::on_interruption`]).
     pub is_final_exit: bool,
     pub condition: Option<Condition>,
+    pub progress: TaskProgress,
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ const ROUND: u8 = 19;
 // The indexes of variants of `RoundMessage`.
 const BEGIN: u8 = 0;
 const DESCRIBE: u8 = 1;
+const STORED: u8 = 6;
 
 /// The bytes that 0.10.0 has left out at the end of this frame.
 pub(crate) fn omitted_bytes(frame: &[u8]) -> &'static [u8] {
@@ -39,6 +40,8 @@ pub(crate) fn omitted_bytes(frame: &[u8]) -> &'static [u8] {
         [ROUND, BEGIN, fields @ ..] if is_exactly::<[u64; 3]>(fields) => &[0],
         // `listed_clock`
         [ROUND, DESCRIBE, fields @ ..] if is_exactly::<u64>(fields) => &[0],
+        // `point`, which 0.10.0 ignores
+        [ROUND, STORED, fields @ ..] if is_exactly::<(u64, Option<u64>)>(fields) => &[0],
         _ => &[],
     }
 }

@@ -43,6 +43,9 @@ const SITE_SEEDS: u64 = 1_000;
 /// A seed with rebalancing takes five times as long.
 const REBALANCE_SEEDS: u64 = 2;
 
+/// A seed has about six rollouts, and few of those meet a given fault.
+const ROLLOUT_SEEDS: u64 = 10;
+
 /// One seed for each kind of slow disk or link.
 const JITTER_SEEDS: u64 = 4;
 
@@ -78,6 +81,10 @@ const TESTS: &[Test] = &[
     ("swarm_standbys", || {
         let (run, required) = (swarm::run_with_standbys, swarm::standbys::REQUIRED_EVENTS);
         runner::run_seeds_with_events("swarm_standbys", SWARM_SEEDS, run, required)
+    }),
+    ("swarm_rollouts", || {
+        let (run, required) = (swarm::rollouts::run, swarm::rollouts::REQUIRED_EVENTS);
+        runner::run_seeds_with_events("swarm_rollouts", ROLLOUT_SEEDS, run, required)
     }),
     ("swarm_two_managers", || {
         use swarm::standbys::alone::{REQUIRED_EVENTS, run};

@@ -74,6 +74,7 @@ pub(crate) enum Stream {
     FilesWorkload,
     GroupsWorkload,
     MovesWorkload,
+    RolloutWorkload,
     RotationWorkload,
     StandbyWorkload,
     /// The membership changes and leadership transfers of the Raft simulation.
@@ -91,6 +92,7 @@ pub(crate) enum Stream {
     Outages,
     QuorumLoss,
     Races,
+    RolloutFaults,
     StaleStore,
 }
 
@@ -128,6 +130,8 @@ impl fmt::Display for Stream {
             Self::FilesWorkload => f.write_str("files workload"),
             Self::GroupsWorkload => f.write_str("groups workload"),
             Self::MovesWorkload => f.write_str("moves workload"),
+            Self::RolloutWorkload => f.write_str("rollout workload"),
+            Self::RolloutFaults => f.write_str("rollout faults"),
             Self::RotationWorkload => f.write_str("rotation workload"),
             Self::StandbyWorkload => f.write_str("standby workload"),
             Self::Operator => f.write_str("operator"),

@@ -7,6 +7,7 @@ use skep_logic::view::View;
 use skep_model::engine::{Empty, Version, service as json};
 use skep_model::node::NodeState;
 use skep_model::protocol::route::Source;
+use skep_model::rollout;
 use skep_model::service::{
     Mode, Port, PublishMode, Service, ServiceSpec, UpdateConfig, UpdateStatus,
 };
@@ -39,6 +40,12 @@ pub(crate) fn service(service: &Service, view: &View, version: ApiVersion) -> js
         previous_spec: service.previous_spec.as_deref().map(|previous| spec(previous, version)),
         update_status: service.update_status.as_ref().map(update_status),
         service_status: None,
+        has_unfinished_update: view.rollouts.iter().any(|stored| {
+            let services = &stored.state.services;
+            stored.state.phase == rollout::Phase::Halted
+                && (services.written.contains(&service.spec.name)
+                    || services.stopped.contains(&service.spec.name))
+        }),
         warnings: Vec::new(),
         details: Vec::new(),
         job_status: service.job.map(|job| json::JobStatus {

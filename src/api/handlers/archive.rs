@@ -10,10 +10,12 @@ use std::path::Path;
 
 use skep_archive::{ArchiveError, ExtractOptions, Owner, Packer, Rename};
 use skep_base::base64;
+use skep_base::id::TaskId;
 use skep_daemon::engine::Engine;
 use skep_daemon::engine::containers::ContainerFiles;
 use skep_model::engine::archive::{ContainerPath, PATH_STAT_HEADER, PathStat, go_file_mode};
 use skep_model::error_code::ErrorCode;
+use skep_model::rollout::CLOSED;
 
 use super::container;
 use crate::errors::ApiError;
@@ -27,6 +29,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 struct Target<'a> {
     container_name: &'a str,
     /// Whether the task's spec names a user.
+    task: TaskId,
     has_user: bool,
     fs: ContainerFiles,
     path: ContainerPath,
@@ -72,6 +75,10 @@ pub(super) fn put(
     request: &mut ApiRequest<'_>,
 ) -> Result<Reply, ApiError> {
     let target = Target::new(engine, name, request)?;
+    let container = engine.container(target.task)?;
+    let check_open =
+        || if container.is_closed() { Err(ApiError::new(409, CLOSED)) } else { Ok(()) };
+    check_open()?;
     let directory = target.open("/")?;
     if let Some(refusal) = target.fs.write_refusal(&directory).map_err(|it| target.error(it))? {
         return Err(ApiError::new(403, refusal));
@@ -89,6 +96,7 @@ pub(super) fn put(
     };
     let body = skep_archive::decompress(request.body()).map_err(ArchiveError::Read)?;
     skep_archive::extract(body, target.fs.tree(), options)?;
+    check_open()?;
     Ok(Reply::empty(200))
 }
 
@@ -113,7 +121,13 @@ impl<'a> Target<'a> {
             ApiError::new(409, format!("container {name} is not running: {reason}"))
         })?;
         let has_user = !task.spec.container.user.is_empty();
-        Ok(Self { container_name: name, has_user, fs, path: ContainerPath::new(path) })
+        Ok(Self {
+            container_name: name,
+            task: task.id,
+            has_user,
+            fs,
+            path: ContainerPath::new(path),
+        })
     }
 
     fn open(&self, suffix: &str) -> Result<File, ApiError> {

@@ -12,6 +12,7 @@ mod disk_usage;
 mod events;
 mod exec;
 mod floating_ip;
+mod folder_result;
 mod image;
 mod image_filter;
 mod image_save;
@@ -26,6 +27,7 @@ mod project_files;
 mod project_record;
 mod prune;
 mod registry_auth;
+mod rollout;
 mod service;
 mod service_adoption;
 mod service_check;
@@ -111,7 +113,12 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::ProjectFiles => project_files::get(engine, request),
         Route::Project => project::state(engine, request),
         Route::ProjectUpdate => project::update(engine, request),
-        Route::UpdateLock => project::update_lock(request),
+        Route::Rollout => rollout::status(engine, request),
+        Route::RolloutStart => rollout::start(engine, request),
+        Route::RolloutAction => rollout::act(engine, request),
+        Route::FolderResult => folder_result::projects(engine, request),
+        Route::FolderResultUpdate => folder_result::report(engine, request),
+        Route::StandbyRound => standby::request_round(engine, request),
         Route::ProjectStandbyAdd => project::add_standby(engine, request),
         Route::RemovedServices => project_record::list(engine, request),
         Route::RemovedServicesForget => project_record::forget(engine, request),

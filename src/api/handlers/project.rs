@@ -2,9 +2,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use skep_base::id::NodeId;
 use skep_daemon::engine::Engine;
@@ -22,9 +19,8 @@ use skep_model::kind::ServiceKind;
 use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::project_record::RemovedService;
-use skep_model::revision::{RevisionsSwap, UPDATE_LOCK_PREFIX, lock_name};
+use skep_model::revision::RevisionsSwap;
 use skep_model::service::Labels;
-use skep_model::update_labels::UpdateLabels;
 
 use super::deploy_plan::status;
 use super::project_files::node_with_folder;
@@ -100,30 +96,18 @@ pub(super) fn update(engine: &dyn Engine, request: &mut ApiRequest<'_>) -> Resul
         for mut service in restored.iter().cloned() {
             // A restore often follows a failed update, which must not run again.
             let old = record.removed.iter().find(|it| it.name == service.name);
-            let old = old.map(|it| UpdateLabels::read(&it.labels)).unwrap_or_default();
-            UpdateLabels::edit(&mut service.labels, |it| {
-                (it.failed_image, it.failed_manifests) = (old.failed_image, old.failed_manifests);
-            });
+            service.failed_image = old.and_then(|old| old.failed_image.clone());
             record.add_removed(service);
         }
     })?;
     if is_outdated.get() {
         return Err(ApiError::new(409, format!("the revisions of project {name:?} have changed")));
     }
-    Ok(Reply::empty(204))
-}
-
-/// `GET /skep/update-lock?name=NAME&node=ID`: whether `compose update` runs on this machine.
-pub(super) fn update_lock(request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    let name =
-        lock_name(UPDATE_LOCK_PREFIX, request.query.text("node"), request.query.text("name"));
-    let connected = SocketAddr::from_abstract_name(name)
-        .and_then(|address| UnixDatagram::unbound()?.connect_addr(&address));
-    match connected {
-        Ok(()) => Ok(Reply::json(&true)),
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(Reply::json(&false)),
-        Err(error) => Err(ApiError::new(500, format!("cannot test the update's lock: {error}"))),
+    if !restored.is_empty() {
+        // The backup's data and images replace those of a halted update.
+        super::rollout::dismiss_halted(engine, name)?;
     }
+    Ok(Reply::empty(204))
 }
 
 fn restored_service(
@@ -149,6 +133,7 @@ fn restored_service(
         has_outside_data: false,
         kind: ServiceKind::Compose,
         restored: Some(if is_tag_shared { RestoredTag::Shared } else { RestoredTag::Own }),
+        failed_image: None,
     })
 }
 

@@ -26,20 +26,28 @@ pub(super) fn list(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Repl
     let mut removed =
         find(&view, request.query.text("project"))?.map(|it| it.1.removed).unwrap_or_default();
     removed.retain(|old| view.services.iter().all(|it| it.spec.name.as_str() != old.name));
-    let spec = |RemovedService { name, image, placement, labels, kind, restored, .. }| {
-        let container_spec = Some(ContainerSpec { image, kind, ..<_>::default() });
-        let placement = Some(convert::container::placement(&placement));
-        let task_template = TaskSpec { container_spec, placement, ..<_>::default() };
-        let deployment = Deployment { restored, ..<_>::default() };
-        ServiceSpec { name, labels, task_template, deployment, ..<_>::default() }
-    };
+    let spec =
+        |RemovedService {
+             name, image, placement, labels, kind, restored, failed_image, ..
+         }| {
+            let container_spec = Some(ContainerSpec { image, kind, ..<_>::default() });
+            let placement = Some(convert::container::placement(&placement));
+            let task_template = TaskSpec { container_spec, placement, ..<_>::default() };
+            let deployment = Deployment {
+                restored,
+                failed_image: failed_image.map(|failed| *failed),
+                ..<_>::default()
+            };
+            ServiceSpec { name, labels, task_template, deployment, ..<_>::default() }
+        };
     Ok(Reply::json(&Vec::from_iter(removed.into_iter().map(spec))))
 }
 
 /// `DELETE /skep/removed-services?project=NAME`: follows the removal of the project's volumes. Its
 /// services stay in the record if the project has other data.
 pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Reply, ApiError> {
-    edit(engine, request.query.text("project"), &|record| {
+    let name = request.query.text("project");
+    edit(engine, name, &|record| {
         if record.removed.iter().all(|it| !it.has_outside_data) {
             record.removed.clear();
         }
@@ -51,6 +59,9 @@ pub(super) fn forget(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
                 History { is_retired: true, revisions: old.revisions, ..<_>::default() };
         }
     })?;
+    if find(&*engine.view()?, name)?.is_none_or(|(_, record)| record.removed.is_empty()) {
+        super::rollout::dismiss_halted(engine, name)?;
+    }
     Ok(Reply::empty(204))
 }
 

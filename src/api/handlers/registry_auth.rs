@@ -33,7 +33,23 @@ pub(super) fn from_header(request: &ApiRequest<'_>) -> Result<Option<RegistryAut
 }
 
 fn decode_header(request: &ApiRequest<'_>) -> Result<AuthConfig, ApiError> {
-    let header = request.header("X-Registry-Auth");
+    decode(request.header("X-Registry-Auth"))
+}
+
+/// Stores the credentials in `header` for an image that a rollout is about to give a service.
+pub(super) fn store_for(
+    engine: &dyn Engine,
+    view: &View,
+    image: &str,
+    header: &str,
+) -> Result<(), ApiError> {
+    match to_store(engine, decode(header)?, view, image)? {
+        Some(credentials) => store(engine, view, &reference(image)?, credentials),
+        None => Ok(()),
+    }
+}
+
+fn decode(header: &str) -> Result<AuthConfig, ApiError> {
     if header.is_empty() {
         return Ok(AuthConfig::default());
     }
@@ -46,11 +62,10 @@ fn decode_header(request: &ApiRequest<'_>) -> Result<AuthConfig, ApiError> {
 /// keeps them, in memory, so that its own pulls get the rate limit of the user's account.
 fn to_store(
     engine: &dyn Engine,
-    request: &ApiRequest<'_>,
+    auth: AuthConfig,
     view: &View,
     image: &str,
 ) -> Result<Option<RegistryAuth>, ApiError> {
-    let auth = decode_header(request)?;
     let is_optional = auth.store_if_needed;
     let Some(credentials) = from_json(auth) else { return Ok(None) };
     let image = reference(image)?;
@@ -128,7 +143,7 @@ pub(super) fn write_service(
     image: &str,
     write: Command,
 ) -> Result<command::Reply, ApiError> {
-    let Some(credentials) = to_store(engine, request, view, image)? else {
+    let Some(credentials) = to_store(engine, decode_header(request)?, view, image)? else {
         return Ok(engine.command(write)?);
     };
     let image = reference(image)?;
@@ -155,7 +170,9 @@ pub(super) fn update(engine: &dyn Engine, request: &ApiRequest<'_>) -> Result<Re
     };
     let mut response = RegistryAuthResponse::default();
     for image in images {
-        if let Some(credentials) = to_store(engine, request, &view, &image.canonical())? {
+        if let Some(credentials) =
+            to_store(engine, decode_header(request)?, &view, &image.canonical())?
+        {
             store(engine, &view, &image, credentials)?;
             response.repositories.push(image.name());
         }

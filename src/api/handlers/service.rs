@@ -197,7 +197,7 @@ pub(super) fn remove(engine: &dyn Engine, name_or_id: &str) -> Result<Reply, Api
 
 /// Refuses settings with which every task would be rejected. An error that the `current` spec has
 /// too is allowed, so that a service that an older release accepted can still be scaled or stopped.
-fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiError> {
+pub(super) fn check_task(next: &TaskSpec, current: Option<&TaskSpec>) -> Result<(), ApiError> {
     let error_of = |task| check_task_spec(task).and_then(|()| check_volume_labels(task)).err();
     match error_of(next) {
         Some(error) if current.and_then(error_of).as_ref() != Some(&error) => {

@@ -15,12 +15,11 @@ use skep_logic::view::View;
 use skep_model::data_name::DataName;
 use skep_model::engine::standby as json;
 use skep_model::engine::state::StandbyState;
-use skep_model::label;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
 use skep_model::standby::{
-    FailureKind, Freshness, Goal, Method, Observed, Phase, Settings, Standby, StandbyCommand,
-    Summary,
+    FailureKind, Freshness, Goal, Method, Observed, Phase, RoundOutcome, Settings, Standby,
+    StandbyCommand, Summary,
 };
 use skep_model::standby_history::{self, HistoryPolicy};
 use skep_model::status::CANCELLED;
@@ -309,6 +308,23 @@ fn history_notice(record: &Standby, is_node_removed: bool) -> Option<String> {
     ))
 }
 
+/// `POST /skep/standby-round?id=ID`. Returns the ID of the request, which the standby shows once its
+/// round has ended.
+pub(super) fn request_round(
+    engine: &dyn Engine,
+    request: &ApiRequest<'_>,
+) -> Result<Reply, ApiError> {
+    let text = request.query.text("id");
+    let missing = || ApiError::not_found(format!("standby {text:?} not found"));
+    let id = text.parse().map_err(|_invalid| missing())?;
+    engine
+        .command(Command::Standby(StandbyCommand::RequestRound { id, is_before_update: false }))?;
+    let view = engine.view()?;
+    let standby = view.standbys.iter().find(|standby| standby.id == id).ok_or_else(missing)?;
+    // A promotion or a restore that has begun since then has dropped the request.
+    Ok(Reply::json(&standby.request.as_ref().map_or(standby.step, |request| request.id)))
+}
+
 fn round_notices(status: &Status, holder: &str) -> Vec<String> {
     let Some((_, summary)) = status.last_round else { return Vec::new() };
     let wear =
@@ -379,6 +395,7 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
     let obstacle =
         settings.failover_after.and(failover_obstacle(nodes, Some(record.copied.holder)));
     let summary = status.last_round.map(|it| it.1);
+    let ended_request = record.request.as_ref().filter(|request| request.outcome.is_some());
     let mut notices = round_notices(&status, &name(record.copied.holder));
     notices.extend(history_notice(record, node_removed));
     json::Standby {
@@ -387,10 +404,9 @@ fn to_json(view: &View, record: &Standby, status: Status) -> json::Standby {
         name: record.name.clone(),
         data: record.copied.data.clone(),
         excluded: record.excluded.clone(),
-        point_requests: label::POINT_REQUEST
-            .get(&record.copied.images)
-            .unwrap_or_default()
-            .to_owned(),
+        ended_request: ended_request.map_or(0, |request| request.id),
+        has_served_request: ended_request
+            .is_some_and(|request| matches!(request.outcome, Some(RoundOutcome::Copied(_)))),
         holder_id: record.copied.holder.to_string(),
         holder_name: name(record.copied.holder),
         node_id: record.node.to_string(),

@@ -171,6 +171,12 @@ kinds! {
     pub VOLUME_MOVE = 215;
     /// A standby copy of a group of volumes.
     pub STANDBY = 216;
+    /// The state of a project's rollout.
+    pub ROLLOUT = 240;
+    /// Its specs and steps.
+    pub ROLLOUT_PLAN = 241;
+    /// The results of the folders of revisions.
+    pub FOLDER_RESULTS = 242;
     /// The virtual IPs of the services on a node's networks.
     ///
     /// This kind shares its number with [`Self::PROJECT_RECORD`], and released data has both. No

@@ -616,7 +616,7 @@ pub struct Up {
 #[derive(Clone, Debug, FromArgs, ArgsInfo)]
 #[argh(subcommand, name = "update", note = "[SERVICE...]")]
 pub struct Update {
-    /// list the outdated services, and change nothing
+    /// list what would change, and change nothing
     #[argh(switch)]
     pub dry_run: bool,
     /// apply the revision in this folder, if it is newer than the project's
@@ -628,7 +628,7 @@ pub struct Update {
     /// seconds for which a new container must work (default 15)
     #[argh(option, arg_name = "seconds", default = "15", from_str_fn(value::seconds))]
     pub monitor: u64,
-    /// in a rollback, also restore the data from before the update; needs a standby
+    /// keep clients out during a migration, and restore the data if it fails; needs a standby
     #[argh(switch)]
     pub restore_data: bool,
     /// accept failed revisions, and failed or older images, and continue an unfinished update
@@ -637,7 +637,7 @@ pub struct Update {
     /// roll back an unfinished update
     #[argh(switch)]
     pub rollback: bool,
-    /// apply the revision although it lacks a file that the last deploy has read
+    /// apply the revision although it lacks a file of the last deploy, or renames the project
     #[argh(switch)]
     pub trust_folder: bool,
     /// seconds for a service to become healthy or complete (default 600)

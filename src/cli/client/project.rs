@@ -1,6 +1,7 @@
 //! Asks a manager about a Compose project, and changes its record.
 
 use skep_model::engine::project::{ProjectChange, ProjectState};
+use skep_model::engine::rollout::{RolloutAction, RolloutRequest, RolloutStatus};
 use skep_model::engine::standby::StandbyRequest;
 use skep_model::revision::{Revisions, RevisionsSwap};
 
@@ -47,6 +48,25 @@ impl ProjectClient {
             Err(CliError::Daemon { status: 409, .. }) => Ok(false),
             result => result.map(|()| true),
         }
+    }
+
+    /// The project's last rollout. A daemon of release 0.10.0 has none.
+    pub(crate) fn rollout(&self) -> Result<Option<RolloutStatus>, CliError> {
+        match self.client.get(&format!("/skep/rollout?{}", self.query)) {
+            Err(error) if error.is_not_found() => Ok(None),
+            result => result,
+        }
+    }
+
+    pub(crate) fn start_rollout(
+        &self,
+        request: &RolloutRequest,
+    ) -> Result<RolloutStatus, CliError> {
+        self.client.post_json(&format!("/skep/rollout?{}", self.query), request)
+    }
+
+    pub(crate) fn act_on_rollout(&self, action: &RolloutAction) -> Result<RolloutStatus, CliError> {
+        self.client.post_json(&format!("/skep/rollout-action?{}", self.query), action)
     }
 
     /// Without flags, it gives the new data the standby that the project's record asks for.

@@ -220,7 +220,7 @@ fn tag_images(ctx: &mut Context) -> Result<(), CliError> {
         }
         let Some(copy) = inspect(&ctx.client, image) else { continue };
         // A restore may have loaded a pulled image. With the tag, updates would skip it.
-        let may_be_restored = is_loaded(&copy) && !spec.update_labels().is_disabled;
+        let may_be_restored = is_loaded(&copy) && !spec.deployment.never_pulls;
         if !may_be_restored || look_up(image, ctx)?.is_err() {
             ctx.client.post_empty(&format!(
                 "/images/{}/tag?repo={}",

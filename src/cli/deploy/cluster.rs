@@ -4,6 +4,7 @@ use skep_model::data_name::DataName;
 use skep_model::engine::network::NetworkResource;
 use skep_model::engine::node::Node;
 use skep_model::engine::reflect::Reflect;
+use skep_model::engine::rollout::RolloutStatus;
 use skep_model::engine::service::{Service, ServiceSpec};
 use skep_model::engine::standby::Standby;
 use skep_model::engine::volume::{ClusterVolume, ClusterVolumeList};
@@ -11,6 +12,7 @@ use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::standby::FailureKind;
 
+use crate::client::project::ProjectClient;
 use crate::client::query::Filters;
 use crate::client::{Client, data, encode};
 use crate::error::CliError;
@@ -23,6 +25,8 @@ pub(crate) struct Cluster {
     pub services: Vec<Service>,
     /// What the project's record has of its removed services. Only a Compose deploy fetches it.
     pub removed: Vec<ServiceSpec>,
+    /// The project's halted rollout. Only a Compose deploy fetches it.
+    pub halted: Option<RolloutStatus>,
     pub networks: Vec<NetworkResource>,
     pub volumes: Vec<ClusterVolume>,
     /// The claimed bind sources.
@@ -39,6 +43,7 @@ impl Cluster {
         Ok(Self {
             services: client.get("/services")?,
             removed: Vec::new(),
+            halted: None,
             networks: client.get("/networks")?,
             volumes,
             binds,
@@ -50,7 +55,12 @@ impl Cluster {
 
     pub(crate) fn fetch_with_record(client: &Client, project: &str) -> Result<Self, CliError> {
         let cluster = Self::fetch(client, project)?;
-        Ok(Self { removed: removed_services(client, project)?, ..cluster })
+        let removed = removed_services(client, project)?;
+        let may_have_halted =
+            !removed.is_empty() || cluster.services.iter().any(|it| it.has_unfinished_update);
+        let rollout = may_have_halted.then(|| ProjectClient::new(client, project, &[]).rollout());
+        let halted = rollout.transpose()?.flatten().filter(RolloutStatus::is_halted);
+        Ok(Self { removed, halted, ..cluster })
     }
 
     pub(crate) fn service(&self, name: &str) -> Option<&Service> {

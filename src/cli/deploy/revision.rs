@@ -9,18 +9,18 @@ use skep_compose::node::Value;
 use skep_compose::project::Project;
 use skep_compose::stack::Stack;
 use skep_model::engine::project::{ProjectFiles, ProjectState};
-use skep_model::engine::service::Service;
-use skep_model::label;
+use skep_model::engine::rollout::{ActionKind, FolderReport, RolloutAction, RolloutStatus};
 use skep_model::problem::{Problem, argument};
 use skep_model::revision::{AttemptPhase, Revision, Revisions};
-use skep_model::update_labels::UpdateLabels;
 
-use super::cluster;
+use crate::client::Client;
 use crate::client::project::ProjectClient;
-use crate::client::{Client, services};
 use crate::error::{CliError, plain};
 
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
+
+/// How often a change of the record starts again after a concurrent one. It then fails.
+const ATTEMPTS_MAX: usize = 8;
 
 /// The size of each entry of a folder's `images`.
 pub(crate) type ImageFiles = BTreeMap<PathBuf, u64>;
@@ -60,23 +60,28 @@ pub(crate) fn of_folder(stack: &Stack, files: &ProjectFiles) -> Result<Option<Re
             archives = Some(archives.unwrap_or_default().wrapping_add(hash));
         }
     }
-    Ok(Some(Revision { number, checksum: files.checksum(), archives }))
+    // The values of one site are no part of the revision. Only a file outside has an absolute path.
+    let is_of_site = |path: &String| {
+        files.options.array_windows().any(|[flag, value]| flag == "--env-file" && value == path)
+    };
+    let mut own = files.clone();
+    own.files.retain(|file| !is_of_site(&file.path));
+    Ok(Some(Revision { number, checksum: own.checksum(), archives }))
 }
 
-/// Refuses an `up` that would downgrade the project, repeat a failure or disturb a rollback.
+/// Refuses an `up` that would downgrade the project, repeat a failure or disturb a rollout.
 pub(crate) fn check_deploy(
     project: &str,
     wanted: Option<Revision>,
-    revisions: &Revisions,
+    state: &ProjectState,
 ) -> Result<(), CliError> {
-    let name = argument(project);
-    let attempt = revisions.attempt.as_ref().filter(|it| it.phase != AttemptPhase::First);
-    let newest = revisions.unfinished().or(revisions.current).map_or(0, |it| it.number);
-    let problem = match (attempt, wanted) {
-        (Some(attempt), _) => {
-            Problem::new(format!("revision {} is unfinished", attempt.revision.number))
-                .mention("wait for it, or run", format!("skep compose -p {name} update --rollback"))
-        }
+    check_not_running(project, state.rollout.as_ref())?;
+    let (name, revisions) = (argument(project), state.revisions.clone().unwrap_or_default());
+    let halted = state.rollout.as_ref().and_then(RolloutStatus::unfinished_revision);
+    let newest = revisions.first().or(revisions.current).map_or(0, |it| it.number);
+    let problem = match (halted, wanted) {
+        (Some(halted), _) => Problem::new(format!("revision {} is unfinished", halted.number))
+            .mention("run", format!("skep compose -p {name} update --rollback")),
         (None, Some(wanted)) if wanted.number < newest => Problem::new(format!(
             "this folder has revision {}, and project {project} has {newest}",
             wanted.number
@@ -110,25 +115,41 @@ pub(crate) fn check_backup(
     Err(plain(problem.advise(", and run the backup there")))
 }
 
-/// Ends an unfinished revision without a rollback, because the user deploys other files.
-pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
-    if ProjectClient::new(client, project, &[]).revisions()?.attempt.is_none() {
+fn check_not_running(project: &str, rollout: Option<&RolloutStatus>) -> Result<(), CliError> {
+    if !rollout.is_some_and(|rollout| rollout.phase.is_running()) {
         return Ok(());
     }
-    edit(client, project, &|revisions| revisions.attempt = None)?;
-    for service in cluster::list::<Service>(client, "/services", project)? {
-        services::edit(client, &service.id, &mut |Service { spec, .. }| {
-            let is_marked = label::REVISION_STEP.is_set(&spec.labels);
-            UpdateLabels::edit(&mut spec.labels, UpdateLabels::finish);
-            Ok(is_marked)
-        })?;
-    }
-    Ok(())
+    let problem = Problem::new(format!("an update of project {project} is running"));
+    let command = format!("skep compose -p {} update", argument(project));
+    Err(plain(problem.run("wait until it ends, or follow it with", command)))
 }
 
-/// Ends the report of a refused revision, because the user has taken the project down.
-pub(crate) fn forget_refusal(client: &Client, project: &str) -> Result<(), CliError> {
-    edit(client, project, &|revisions| revisions.refused = None)
+/// Ends an unfinished revision without a rollback, because the user deploys other files.
+pub(crate) fn abandon(client: &Client, project: &str) -> Result<(), CliError> {
+    let record = ProjectClient::new(client, project, &[]);
+    let rollout = record.rollout()?;
+    check_not_running(project, rollout.as_ref())?;
+    if let Some(RolloutStatus { id, .. }) = rollout.filter(|it| it.unfinished_revision().is_some())
+    {
+        record.act_on_rollout(&RolloutAction {
+            id,
+            kind: ActionKind::Dismiss,
+            ..<_>::default()
+        })?;
+    }
+    edit(client, project, &|revisions| {
+        drop(revisions.attempt.take_if(|it| it.phase == AttemptPhase::First))
+    })
+}
+
+/// Ends the alarms of the project's refused folders, because the user has taken it down.
+pub(crate) fn forget_refusals(client: &Client, project: &str) -> Result<(), CliError> {
+    let report = FolderReport { project: project.to_owned(), ..FolderReport::default() };
+    match client.post("/skep/folder-result", &report) {
+        // A daemon of release 0.10.0 has no such record.
+        Err(error) if error.is_not_found() => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 /// The `x-skep.revision` of a file that is not translated yet.
@@ -154,21 +175,26 @@ pub(crate) fn record_restore(client: &Client, file: &Project) -> Result<(), CliE
 }
 
 /// Records that `up` has deployed this revision.
-pub(super) fn record_deploy(client: &Client, project: &str, new: Revision) -> Result<(), CliError> {
+pub(crate) fn record_deploy(client: &Client, project: &str, new: Revision) -> Result<(), CliError> {
     edit(client, project, &|revisions| {
         revisions.set_current(revisions.current.filter(|it| new.is_copy_of(*it)).unwrap_or(new));
-        revisions.attempt.take_if(|it| it.phase == AttemptPhase::First);
         revisions.lacks_files = false;
     })
 }
 
-fn edit(client: &Client, project: &str, change: &dyn Fn(&mut Revisions)) -> Result<(), CliError> {
+pub(crate) fn edit(
+    client: &Client,
+    project: &str,
+    change: &dyn Fn(&mut Revisions),
+) -> Result<(), CliError> {
     let record = ProjectClient::new(client, project, &[]);
-    let old = record.revisions()?;
-    let mut new = old.clone();
-    change(&mut new);
-    if new == old || record.swap_revisions(old, new)? {
-        return Ok(());
+    for _ in 0..ATTEMPTS_MAX {
+        let old = record.revisions()?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old || record.swap_revisions(old, new)? {
+            return Ok(());
+        }
     }
-    Err(plain(format!("another command is updating project {project}: try again when it ends")))
+    Err(plain(format!("the revisions of project {project} keep changing: try again")))
 }

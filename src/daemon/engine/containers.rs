@@ -136,6 +136,11 @@ impl LocalContainer<'_> {
         Ok(self.runtime.kill(self.task)?)
     }
 
+    /// Whether a rollout keeps the container's clients out.
+    pub fn is_closed(self) -> bool {
+        self.runtime.is_closed(self.task)
+    }
+
     pub fn processes(self, pid: u32) -> Vec<Process> {
         ContainerReader::new(self.runtime, self.task, pid).processes()
     }

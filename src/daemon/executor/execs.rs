@@ -16,6 +16,7 @@ use skep_host::runtime::exec::{
     ExecError, ExitHandle, Input, Output, OutputChunk, Process, Terminal,
 };
 use skep_model::protocol::peer::{ExecFailure, ExecMessage, ExecRequest};
+use skep_model::rollout::CLOSED;
 use smol::future::or;
 
 /// Channel capacity in each direction.
@@ -61,8 +62,35 @@ pub(crate) fn channel(request: ExecRequest) -> (ExecClient, ExecServer) {
     (ExecClient { input, control, output }, server)
 }
 
-/// Runs a process on this node until it exits or the user disconnects.
-pub(crate) async fn run(runtime: Arc<Runtime>, server: ExecServer) {
+/// Runs a user's process on this node. The user is a client like any other, so the session ends
+/// rather than acknowledge anything while a rollout has closed the task.
+pub(crate) async fn run(runtime: Arc<Runtime>, mut server: ExecServer) {
+    let (task, only_watches) =
+        (server.request.task, server.request.argv.is_empty() && !server.request.stdin);
+    let is_closed = || !only_watches && runtime.is_closed(task);
+    let refusal = || ExecMessage::Failed(ExecFailure::Invalid(CLOSED.to_owned()));
+    if is_closed() {
+        return send(&server.output, refusal()).await;
+    }
+    let (process_tx, process_rx) = async_channel::bounded(1);
+    let client = std::mem::replace(&mut server.output, process_tx);
+    let forward = async {
+        while let Ok(message) = process_rx.recv().await {
+            if is_closed() {
+                return send(&client, refusal()).await;
+            }
+            send(&client, message).await;
+        }
+    };
+    let process = async {
+        run_process(Arc::clone(&runtime), server).await;
+        std::future::pending().await
+    };
+    or(forward, process).await;
+}
+
+/// Runs a process on this node until it exits or its caller disconnects.
+pub(super) async fn run_process(runtime: Arc<Runtime>, server: ExecServer) {
     let ExecServer { request, input, control, output: output_tx } = server;
     let (task, detached) = (request.task, request.detached);
     let started = smol::unblock(move || runtime.exec(&request)).await;

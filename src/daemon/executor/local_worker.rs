@@ -173,6 +173,9 @@ impl Executor {
                 self.actions.probe_finished();
                 vec![Input::ProbeFinished { task, result }]
             }
+            ExecutorEvent::HooksFinished { task, result } => {
+                vec![Input::HooksFinished { task, result }]
+            }
             ExecutorEvent::Exited { task, exit } => {
                 // A program usually fails on a lost device before the change is reported.
                 let lost = (exit.code != 0).then(|| self.actions.device_watches.check(task));
@@ -206,7 +209,8 @@ impl Executor {
             queue::Output::Events(events) => self.event_log.publish(events),
             queue::Output::Recover(assignments) => self.actions.recover(assignments),
             queue::Output::Worker(output) => match output {
-                Output::RunAction { .. } | Output::Probe { .. } if self.is_closed => {}
+                Output::RunAction { .. } | Output::Probe { .. } | Output::RunHooks { .. }
+                    if self.is_closed => {}
                 Output::RunAction { task, action, record } => {
                     self.actions.submit(task, action, record);
                 }
@@ -214,6 +218,7 @@ impl Executor {
                     return self.actions.cancel_prepare(task).map(queue::Input::Worker);
                 }
                 Output::Probe { task, probe } => self.actions.probe(task, probe),
+                Output::RunHooks { task, hooks } => self.actions.run_hooks(task, hooks),
                 Output::Lease { until } => self.actions.renew_lease(until),
                 Output::Seal(contents) => self.actions.seal(contents),
                 Output::Claims(claims) => self.actions.set_claims(claims),

@@ -5,6 +5,7 @@ mod device_watches;
 mod disk_watches;
 pub mod execs;
 mod health;
+mod hooks;
 mod host_settings;
 pub mod inspect;
 mod lanes;
@@ -61,6 +62,10 @@ pub enum ExecutorEvent {
     ProbeFinished {
         task: TaskId,
         result: ProbeResult,
+    },
+    HooksFinished {
+        task: TaskId,
+        result: Result<(), skep_model::problem::Problem>,
     },
     /// These tasks had no record, and the leader has assigned them.
     Recovered(Vec<RecoveredTask>),

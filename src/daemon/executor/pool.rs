@@ -16,6 +16,7 @@ use skep_host::images::Lease;
 use skep_logic::worker::io::{Action, Input, Outcome, PersistedTask, Probe};
 use skep_logic::worker_protocol::Assignments;
 use skep_model::cluster::Fence;
+use skep_model::deployment::Hook;
 use skep_model::protocol::delivery::Contents;
 
 use super::ExecutorEvent;
@@ -125,6 +126,7 @@ impl ActionPool {
             Action::CheckConnections { .. } => LaneKind::Signal,
             Action::Stop | Action::Kill if record.is_none() => LaneKind::Signal,
             Action::Start { .. }
+            | Action::SetGate(_)
             | Action::Stop
             | Action::Kill
             | Action::Clean
@@ -158,6 +160,18 @@ impl ActionPool {
             let result = steps.probe(task, &probe);
             if !events.send_blocking(ExecutorEvent::ProbeFinished { task, result }) {
                 log::debug!("task {task}: a probe ended after the daemon stopped");
+            }
+        })
+        .detach();
+    }
+
+    /// Runs a task's hooks in the background. They end at the latest with the container.
+    pub(crate) fn run_hooks(&self, task: TaskId, hooks: Vec<Hook>) {
+        let (runtime, events) = (Arc::clone(&self.steps.runtime), self.events.clone());
+        smol::unblock(move || {
+            let result = smol::block_on(super::hooks::run(runtime, task, hooks));
+            if !events.send_blocking(ExecutorEvent::HooksFinished { task, result }) {
+                log::debug!("task {task}: its hooks ended after the daemon stopped");
             }
         })
         .detach();

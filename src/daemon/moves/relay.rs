@@ -102,10 +102,11 @@ fn forward(
                 *progress.summary.lock() = Summary { method: commit.method, ..commit.summary };
             }
             Message::Round(RoundMessage::Comparing) => progress.summary.lock().has_more_work = true,
-            Message::Round(RoundMessage::Stored { source_clock, daily_bytes }) => {
+            Message::Round(RoundMessage::Stored { source_clock, daily_bytes, point }) => {
                 let mut summary = progress.summary.lock();
                 summary.source_clock = *source_clock;
                 summary.daily_bytes = *daily_bytes;
+                summary.point = *point;
             }
             Message::Change(_) => {
                 _ = progress.done.fetch_add(reader.data().len() as u64, Ordering::Relaxed)

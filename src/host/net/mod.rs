@@ -27,6 +27,7 @@ mod error;
 pub mod files;
 mod firewall;
 mod forwarding;
+mod gate;
 mod host_networks;
 mod interfaces;
 mod kill_switch;

@@ -32,6 +32,7 @@ pub(crate) mod apparmor;
 mod bundle;
 mod caps;
 pub(crate) mod cgroup;
+mod closure;
 pub mod container_fs;
 mod container_store;
 pub(crate) mod devices;

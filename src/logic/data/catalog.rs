@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use skep_base::id::NodeId;
 use skep_model::data_name::DataName;
+use skep_model::folder_result::FolderResults;
 use skep_model::name::Name;
 use skep_model::node::{Availability, NodeDescription, NodeState};
 use skep_model::object::Stored;
@@ -19,7 +20,7 @@ use skep_model::volume_move::VolumeMove;
 
 use super::mounted_names;
 use crate::scheduler::NodeTable;
-use crate::store::Store;
+use crate::store::{Store, StoredRollout};
 use crate::view::View;
 use crate::volume_record::VolumeRecord;
 
@@ -34,6 +35,9 @@ pub struct Catalog<'a> {
     pub(crate) deferred: Option<&'a BTreeMap<NodeId, NodeDescription>>,
     /// The records that replace those of the store.
     pub(crate) changed: BTreeMap<DataName, VolumeRecord>,
+    /// Only a view has these two.
+    pub(crate) rollouts: &'a [StoredRollout],
+    pub(crate) folder_results: FolderResults,
     /// These three are decoded on first use.
     moves: OnceCell<Vec<VolumeMove>>,
     standbys: OnceCell<Vec<Standby>>,
@@ -49,6 +53,8 @@ impl<'a> Catalog<'a> {
             knows_loads: true,
             deferred: None,
             changed: BTreeMap::new(),
+            rollouts: &[],
+            folder_results: FolderResults::default(),
             moves,
             standbys,
             projects,
@@ -68,6 +74,8 @@ impl<'a> Catalog<'a> {
         query(&Catalog {
             knows_loads: false,
             changed: view.volumes.clone(),
+            rollouts: &view.rollouts,
+            folder_results: view.folder_results(),
             moves: view.volume_moves.clone().into(),
             standbys: view.standbys.clone().into(),
             projects: decode_projects(&mut view.projects.iter()).into(),

@@ -158,6 +158,8 @@ pub fn sample_task(service: &Service, slot: u64) -> Task {
         keeps_image_volumes: false,
         standby_lease: None,
         run_stop_after: None,
+        gate: None,
+        trial: None,
     }
 }
 

@@ -12,23 +12,21 @@ use skep_model::project_record::ProjectRecord;
 
 use crate::view::View;
 
-/// The IDs of the `images` that the current or previous spec of a service refers to, and of
+/// The IDs of the `images` that the current or previous spec of a service or a rollout refers to, and of
 /// those without a tag that a project needs after `down`. With a tag, only disk pressure removes them.
 #[must_use]
 pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
     let (mut digests, mut tags) = (BTreeSet::new(), BTreeSet::new());
-    for service in &view.services {
-        let specs = std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
-        let names = specs.map(|spec| spec.task.container.image.as_str());
-        for name in names.chain(label::PREVIOUS_IMAGE.get(&service.spec.labels)) {
-            // A spec may name an image by its ID.
-            digests.extend(name.parse().ok().or_else(|| Digest::from_hex(name)));
-            let Ok(reference) = Reference::parse(name) else { continue };
-            match reference.digest() {
-                Some(root) => digests.insert(root),
-                None => tags.insert(reference.with_default_tag().canonical()),
-            };
-        }
+    let specs = view.services.iter().flat_map(|it| [Some(&it.spec), it.previous_spec.as_deref()]);
+    let names = specs.flatten().map(|spec| spec.task.container.image.as_str());
+    for name in names.chain(view.rollouts.iter().flat_map(|it| it.plan.images())) {
+        // A spec may name an image by its ID.
+        digests.extend(name.parse().ok().or_else(|| Digest::from_hex(name)));
+        let Ok(reference) = Reference::parse(name) else { continue };
+        match reference.digest() {
+            Some(root) => digests.insert(root),
+            None => tags.insert(reference.with_default_tag().canonical()),
+        };
     }
     let mut recorded = BTreeSet::new();
     // A project that is up no longer needs the images of the services that have left its file.
@@ -43,11 +41,9 @@ pub fn referenced(view: &View, images: &[ImageNames]) -> BTreeSet<Digest> {
         .filter(|it| is_down(&it.name))
         .flat_map(|it| ProjectRecord::decode(&it.payload))
     {
-        for old in &record.removed {
-            let names =
-                label::PREVIOUS_IMAGE.get(&old.labels).into_iter().chain([old.image.as_str()]);
-            recorded.extend(names.filter_map(|it| Reference::parse(it).ok()?.digest()));
-        }
+        recorded.extend(
+            record.removed.iter().filter_map(|it| Reference::parse(&it.image).ok()?.digest()),
+        );
     }
     let is_referenced = |image: &&ImageNames| {
         digests.contains(&image.id)

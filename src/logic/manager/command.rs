@@ -9,7 +9,6 @@ use skep_base::time::Now;
 use skep_model::engine::project;
 use skep_model::entry::{Change, Precondition};
 use skep_model::image::tag_record;
-use skep_model::label;
 use skep_model::object::{Meta, Object, ObjectId};
 use skep_model::problem::Problem;
 use skep_model::project_record;
@@ -17,6 +16,7 @@ use skep_model::protocol::route::LISTENERS_MAX;
 use skep_model::security::registry_auth;
 use skep_model::service::{Mode, Port, Service, ServiceSpec, UpdateState, UpdateStatus};
 use skep_model::spec_check::ValidSpec;
+use skep_model::{folder_result, migration, rollout};
 
 use super::io::Output;
 
@@ -31,7 +31,7 @@ use crate::orchestrator::{Transaction, history_limit, job_status};
 use crate::scheduler::TASKS_PER_NODE_MAX;
 use crate::store::Store;
 use crate::txn::nodes::NewNode;
-use crate::txn::{Txn, networks, nodes, payloads, resources, volumes};
+use crate::txn::{Txn, TxnResult, networks, nodes, payloads, resources, volumes};
 use crate::view::View;
 
 /// An immediate reply, or `None` if an entry was proposed and the reply follows its commit.
@@ -43,15 +43,6 @@ pub(super) struct Request {
     pub(super) id: RequestId,
     /// The time of the execution.
     pub(super) now: Now,
-}
-
-/// A revision rolls back to the spec from before its first write, even if that write keeps the definition.
-fn keep_spec_before_revision(service: &mut Service, next: &ServiceSpec) {
-    let is_marked = |spec: &ServiceSpec| label::REVISION_STEP.is_set(&spec.labels);
-    if is_marked(next) && !is_marked(&service.spec) {
-        let previous = ServiceSpec { stopped: false, ..service.spec.clone() };
-        service.previous_spec = Some(Box::new(previous));
-    }
 }
 
 impl LeaderState {
@@ -128,11 +119,12 @@ impl Manager {
         let (leader, rng, now) = (&self.leader, &mut self.rng, request.now);
         let store = &leader.planned;
         let txn = match command {
-            Command::CreateService { spec } => return self.create_service(request, *spec),
+            Command::CreateService { spec } => self.service_creation(now, *spec),
             Command::UpdateService { id, version, spec } => {
-                return self.update_service(request, id, version, spec.map(|spec| *spec));
+                self.service_update(now, id, version, spec.map(|spec| *spec))
             }
-            Command::RemoveService { id } => return self.remove_service(request, id),
+            Command::RemoveService { id } => self.service_removal(now, id),
+            Command::Rollout(command) => return self.change_rollout(request, command),
             Command::Replica(command) => return self.change_replica(request, command),
             Command::UpdateCluster { version, spec } => {
                 return self.update_cluster(request, version, *spec);
@@ -250,7 +242,7 @@ impl Manager {
         Ok(Some(Reply::Done))
     }
 
-    fn create_service(&mut self, request: Request, spec: ValidSpec) -> CommandOutcome {
+    pub(super) fn service_creation(&mut self, now: Now, spec: ValidSpec) -> TxnResult {
         let spec = spec.into_spec();
         if self.leader.planned.service_named(&spec.name).is_some() {
             return Err(CommandError::Conflict(
@@ -261,13 +253,14 @@ impl Manager {
                 .about(&spec.name),
             ));
         }
+        migration::check_update_labels(None, &spec, true).map_err(CommandError::Precondition)?;
         let id = ServiceId::new(self.rng.next_u128());
         self.check_spec(&spec, id)?;
         let ports = self.lease_ports(&spec, id, &[])?;
         let service = Service {
             id,
             meta: Meta::default(),
-            job: job_status(&self.leader.planned, None, &spec, false, request.now.wall)
+            job: job_status(&self.leader.planned, None, &spec, false, now.wall)
                 .map_err(CommandError::Precondition)?,
             vips: spec.task.fixed_addresses().collect(),
             spec,
@@ -277,17 +270,16 @@ impl Manager {
             update_status: None,
         };
         let absent = Precondition::Absent(ObjectId::Service(id));
-        self.write_request(request, vec![absent], self.put_service(service))?;
-        Ok(None)
+        Ok(Txn { preconditions: vec![absent], changes: self.put_service(service) })
     }
 
-    fn update_service(
-        &mut self,
-        request: Request,
+    pub(super) fn service_update(
+        &self,
+        now: Now,
         id: ServiceId,
         version: u64,
         spec: Option<ValidSpec>,
-    ) -> CommandOutcome {
+    ) -> TxnResult {
         let old = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
         if old.meta.version != version {
             return Err(CommandError::OutOfSequence);
@@ -297,15 +289,13 @@ impl Manager {
         let is_rollback = spec.is_none();
         let mut spec = match spec {
             Some(spec) => spec.into_spec(),
-            None => self.start_rollback(&mut service, request.now)?,
+            None => self.start_rollback(&mut service, now)?,
         };
         let current = Precondition::Version(ObjectId::Service(id), version);
         let is_held = old.hold().is_some();
-        keep_spec_before_revision(&mut service, &spec);
-        if !is_rollback && !is_held && spec.differs_only_in_update_labels(&old.spec) {
-            let service = Service { spec, update_status: old.update_status.clone(), ..service };
-            return self.submit(request, Txn::update(Object::Service(Box::new(service)), version));
-        }
+        let is_level_raised = self.log_level() >= rollout::LEVEL;
+        migration::check_update_labels(Some(&old.spec), &spec, is_level_raised)
+            .map_err(CommandError::Precondition)?;
         if old.spec.stopped {
             spec.stopped |= is_rollback;
             // A start replaces the stopped tasks, whatever their restart policy. The task of an
@@ -329,9 +319,8 @@ impl Manager {
         service.vips = allocator::fixed::vips_after_update(old, &spec);
         // An update that keeps the definition also keeps the rollback target.
         let replaced = std::mem::replace(&mut service.spec, spec);
-        let is_target = !replaced.has_same_definition(&service.spec)
-            && !label::REVISION_STEP.is_set(&replaced.labels)
-            && !replaced.deployment.detached;
+        let is_target =
+            !replaced.has_same_definition(&service.spec) && !replaced.deployment.detached;
         if is_target || service.previous_spec.is_none() {
             service.previous_spec = Some(Box::new(ServiceSpec { stopped: false, ..replaced }));
         }
@@ -339,14 +328,13 @@ impl Manager {
         let is_forced = service.spec.task.force_update > old.spec.task.force_update
             && !(is_rollback || old.spec.stopped || service.spec.stopped);
         service.job =
-            job_status(&self.leader.planned, Some(old), &service.spec, is_forced, request.now.wall)
+            job_status(&self.leader.planned, Some(old), &service.spec, is_forced, now.wall)
                 .map_err(CommandError::Precondition)?;
         let unused =
-            credentials::remove_unused(&self.leader.planned, request.now.wall, old, Some(&service));
+            credentials::remove_unused(&self.leader.planned, now.wall, Some(old), Some(&service));
         let mut changes = self.put_service(service);
         changes.extend(unused);
-        self.write_request(request, vec![current], changes)?;
-        Ok(None)
+        Ok(Txn { preconditions: vec![current], changes })
     }
 
     /// Writes a service, and stops the exited ones whose ports it takes.
@@ -382,7 +370,7 @@ impl Manager {
         Ok(previous)
     }
 
-    fn remove_service(&mut self, request: Request, id: ServiceId) -> CommandOutcome {
+    pub(super) fn service_removal(&mut self, now: Now, id: ServiceId) -> TxnResult {
         let service = self.leader.planned.service(id).ok_or_else(|| service_not_found(id))?;
         let version = service.meta.version;
         let current = Precondition::Version(ObjectId::Service(id), version);
@@ -390,14 +378,13 @@ impl Manager {
         changes.extend(self.record_removal(id));
         changes.extend(credentials::remove_unused(
             &self.leader.planned,
-            request.now.wall,
-            service,
+            now.wall,
+            Some(service),
             None,
         ));
         let service = Arc::clone(service);
-        changes.extend(self.record_in_project(&service.spec).unwrap_or_default());
-        self.write_request(request, vec![current], changes)?;
-        Ok(None)
+        changes.extend(self.record_in_project(&service.spec));
+        Ok(Txn { preconditions: vec![current], changes })
     }
 
     /// Validates a spec against the rest of the cluster.
@@ -538,6 +525,10 @@ impl Manager {
             volumes: store.volumes().collect(),
             volume_moves: store.volume_moves(),
             standbys: store.standbys(),
+            rollouts: store.rollouts_for_view(),
+            folder_results: store
+                .resource_named(folder_result::RESOURCE_KIND, folder_result::RESOURCE_NAME)
+                .cloned(),
         }
     }
 }

@@ -18,16 +18,18 @@ const GRACE_MICROS: u64 = 60_000_000;
 pub(super) fn remove_unused(
     store: &Store,
     now: Wall,
-    old: &Service,
+    old: Option<&Service>,
     new: Option<&Service>,
 ) -> Vec<Change> {
     let mut stored = store.resources().filter(|it| it.kind == KIND).peekable();
-    if stored.peek().is_none() {
+    // A rollout may write any service next, with a new or a previous image.
+    if stored.peek().is_none() || store.running_rollouts().next().is_some() {
         return Vec::new();
     }
-    let others = store.services().map(AsRef::as_ref).filter(|it| it.id != old.id);
+    let others =
+        store.services().map(AsRef::as_ref).filter(|it| old.is_none_or(|old| it.id != old.id));
     let used: BTreeSet<String> = others.chain(new).flat_map(used_by).collect();
-    let released: Vec<String> = used_by(old).collect();
+    let released: Vec<String> = old.into_iter().flat_map(used_by).collect();
     stored
         .filter(|it| !used.contains(&it.name))
         .filter(|it| {
@@ -87,7 +89,7 @@ mod tests {
         ] {
             let remove = |id: &u128| Change::Remove(ObjectId::Resource(ResourceId::new(*id)));
             let expected: Vec<_> = removed.iter().map(remove).collect();
-            assert_eq!(remove_unused(&store, Wall(now), &old, new.as_ref()), expected);
+            assert_eq!(remove_unused(&store, Wall(now), Some(&old), new.as_ref()), expected);
         }
     }
 }

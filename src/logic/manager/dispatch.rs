@@ -18,6 +18,7 @@ use skep_model::data_name::DataName;
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;
 use skep_model::protocol::delivery::{Delivery, Key};
+use skep_model::rollout::{Gate, Trial};
 use skep_model::standby;
 use skep_model::task::{Task, TaskState};
 use skep_model::volume;
@@ -250,12 +251,14 @@ fn claims_by_node(store: &Store, unconfirmed: &[DataName]) -> BTreeMap<NodeId, C
 }
 
 /// The parts of a task that can change after its worker has received it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct SentState {
     desired: TaskState,
     /// A scale-down to one replica sets this.
     keeps_image_volumes: bool,
     standing: ContainerStanding,
+    gate: Option<Gate>,
+    trial: Option<Trial>,
 }
 
 impl SentState {
@@ -264,6 +267,8 @@ impl SentState {
             desired: task.desired,
             keeps_image_volumes: task.keeps_image_volumes,
             standing: task.standing,
+            gate: task.gate.clone(),
+            trial: task.trial,
         }
     }
 }

@@ -24,7 +24,9 @@ impl LeaderState {
     pub(super) fn maintenance_deadline(&self) -> Option<Time> {
         let orphans = self.down.values().copied().min();
         let raise = self.raise.map(|raise| raise.at);
-        [orphans, self.rebalance_at, self.restore_deadline, raise].into_iter().flatten().min()
+        let all =
+            [orphans, self.rebalance_at, self.restore_deadline, raise, self.rollouts.deadline];
+        all.into_iter().flatten().min()
     }
 }
 

@@ -9,13 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_base::id::{NetworkId, NodeId, ServiceId, TaskId};
-use skep_model::dispatcher;
 use skep_model::network::{Connectivity, Network};
 use skep_model::node::Node;
 use skep_model::object::ObjectId;
 use skep_model::object::Stored;
 use skep_model::service::Service;
 use skep_model::task::{Task, TaskState};
+use skep_model::{dispatcher, rollout};
 
 use super::io::Output;
 use crate::mesh::{
@@ -42,6 +42,7 @@ pub(super) struct Mesh {
     nodes: BTreeSet<NodeId>,
     services: BTreeSet<ServiceId>,
     cluster_changed: bool,
+    rollout_changed: bool,
     /// Tasks, paired with each current or former network.
     tasks: BTreeSet<(TaskId, NetworkId)>,
     /// Nodes whose set of networks may have changed.
@@ -113,6 +114,9 @@ impl Mesh {
                 Effect::Put(Stored::Cluster(_)) => self.cluster_changed = true,
                 Effect::Put(Stored::Resource(it)) if it.kind == dispatcher::RESOURCE_KIND => {
                     self.cluster_changed = true;
+                }
+                Effect::Put(Stored::Resource(it)) if it.kind == rollout::RESOURCE_KIND => {
+                    self.rollout_changed = true;
                 }
                 Effect::Put(_) | Effect::Remove(_) => {}
             }
@@ -200,9 +204,12 @@ impl Mesh {
                 );
             }
         }
+        if std::mem::take(&mut self.rollout_changed) {
+            self.services.extend(store.services().map(|service| service.id));
+        }
         for id in std::mem::take(&mut self.services) {
             for network in store.networks() {
-                let record = store.service(id).and_then(|service| service_record(network, service));
+                let record = store.service(id).and_then(|it| service_record(store, network, it));
                 set(RecordKey::Service(network.id, id), record);
             }
         }
@@ -251,7 +258,7 @@ fn networks_of(store: &Store, node: NodeId) -> BTreeSet<NetworkId> {
     store.networks().filter(is_subscribed).map(|network| network.id).collect()
 }
 
-fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
+fn service_record(store: &Store, network: &Network, service: &Service) -> Option<MeshRecord> {
     let ports = match network.ingress && !service.spec.stopped {
         true => PublishedPort::ingress_ports(&service.ports),
         false => Vec::new(),
@@ -268,6 +275,7 @@ fn service_record(network: &Network, service: &Service) -> Option<MeshRecord> {
         aliases: attached.map(|it| it.aliases.clone()).unwrap_or_default(),
         vip: vip.map(|vip| vip.address),
         ports,
+        holds_clients: store.rollout_of(&service.spec).is_some_and(|it| it.state.holds_clients),
     })
 }
 
@@ -281,7 +289,7 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
     }
     let serves = state == TaskState::Running && task.should_run() && !task.status.is_unhealthy();
     let fallback =
-        !serves && task.keeps_unhealthy() && task.is_active() && state >= TaskState::Starting;
+        !serves && task.may_be_fallback() && task.is_active() && state >= TaskState::Starting;
     let ports = PublishedPort::ingress_ports(&task.ports);
     // A waiting successor needs its record, because its node may start it without a manager.
     let is_taken = || {
@@ -295,7 +303,7 @@ fn task_record(store: &Store, network: &Network, task: &Task) -> Option<MeshReco
             && (task.should_run() || state >= TaskState::Starting)
     };
     let has_record = match network.ingress {
-        true => (serves || fallback) && !ports.is_empty(),
+        true => (serves || fallback) && !ports.is_empty() && !task.is_closed(),
         false => {
             network.connectivity() != Connectivity::ExternalOnly
                 && state >= TaskState::Assigned

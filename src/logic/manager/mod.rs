@@ -38,6 +38,7 @@ mod replacement;
 mod replicas;
 mod report;
 mod restore;
+mod rollouts;
 mod spec_rules;
 mod standby_wait;
 #[cfg(test)]
@@ -67,6 +68,7 @@ use self::inflight::InFlightQueue;
 use self::io::{Config, Input, Output};
 use self::mesh::Mesh;
 use self::report::Reports;
+use self::rollouts::Rollouts;
 pub use self::spec_rules::preview;
 use crate::command::Command;
 use crate::failover::Failover;
@@ -155,6 +157,7 @@ struct LeaderState {
     reports: Reports,
     dispatch: Dispatch,
     mesh: Mesh,
+    rollouts: Rollouts,
     service_states: BTreeMap<ServiceId, ServiceState>,
     /// Services to reconcile in this step.
     dirty: BTreeSet<ServiceId>,
@@ -236,6 +239,7 @@ impl Manager {
             if self.leader.in_flight.has_new() && self.flush_reports(now, true) {
                 self.reconcile_services(now);
             }
+            self.advance_rollouts(now);
         }
         self.flush(now, out);
         self.save_snapshot(out);

@@ -195,6 +195,8 @@ impl Manager {
         let early = status.state < TaskState::Running;
         let wait = match early {
             _ if advances_handover(&self.leader.planned, task, status.state) => Span::ZERO,
+            // A rollout waits for this, and its project's clients with it.
+            _ if status.progress != current.progress => self.config.report_batch,
             // Other nodes may route to such a task as soon as it starts.
             true if status.state == TaskState::Starting && task.keeps_unhealthy() => {
                 self.config.report_batch

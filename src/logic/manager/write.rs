@@ -15,7 +15,7 @@ use skep_model::object::ObjectId;
 use skep_model::object::Stored;
 use skep_model::service::{Service, ServiceSpec};
 use skep_model::task::TaskState;
-use skep_model::volume_move;
+use skep_model::{rollout, standby, volume_move};
 use skep_raft::io::ProposeError;
 
 use super::Manager;
@@ -81,9 +81,18 @@ impl Manager {
     }
 
     fn propose_internal(&mut self, now: Now, changes: Vec<Change>) -> bool {
+        self.write_entry(now, changes).is_ok()
+    }
+
+    /// Proposes the manager's own changes as one entry.
+    pub(super) fn write_entry(
+        &mut self,
+        now: Now,
+        changes: Vec<Change>,
+    ) -> Result<(), CommandError> {
         let time = now.wall;
         let entry = Entry { request: INTERNAL_REQUEST, time, preconditions: Vec::new(), changes };
-        self.propose(now, entry, Vec::new()).is_ok()
+        self.propose(now, entry, Vec::new())
     }
 
     fn propose(
@@ -165,6 +174,12 @@ impl Manager {
                 if task.status.state.is_terminal() || task.addresses.is_empty() {
                     leader.dirty.extend(&leader.waiting);
                 }
+                // The gates of a closed project list the addresses of its tasks.
+                for stored in leader.planned.rollouts().filter(|it| it.state.closure.is_some()) {
+                    let services = leader.planned.services();
+                    let own = services.filter(|it| it.spec.is_part_of(&stored.state.project));
+                    leader.dirty.extend(own.map(|service| service.id));
+                }
             }
             Effect::Remove(ObjectId::Service(id)) => {
                 leader.dirty.insert(*id);
@@ -191,6 +206,17 @@ impl Manager {
             Effect::Put(Stored::Secret(_)) | Effect::Put(Stored::Config(_)) => {}
             Effect::Put(Stored::Resource(resource))
                 if resource.kind == volume_move::RESOURCE_KIND =>
+            {
+                leader.dirty.extend(leader.planned.services().map(|service| service.id));
+            }
+            Effect::Put(Stored::Resource(resource)) if resource.kind == rollout::RESOURCE_KIND => {
+                // A closure also stops the tasks of other projects.
+                leader.dirty.extend(leader.planned.services().map(|service| service.id));
+            }
+            // A standby that begins or ends a restore stops and starts the tasks on its data.
+            Effect::Put(Stored::Resource(resource))
+                if resource.kind == standby::RESOURCE_KIND
+                    && leader.planned.running_rollouts().next().is_some() =>
             {
                 leader.dirty.extend(leader.planned.services().map(|service| service.id));
             }

@@ -20,6 +20,7 @@ use skep_model::service::{Port, PublishMode};
 
 mod caller_names;
 mod floating_ip;
+mod held;
 mod hostnames;
 mod relay;
 mod servers;
@@ -75,6 +76,9 @@ pub enum MeshRecord {
         vip: Option<Ipv4Addr>,
         /// Ports published on every node. Non-empty exactly on the ingress network.
         ports: Vec<PublishedPort>,
+        /// A rollout has paused the service's project, so new connections wait for a task.
+        #[serde(with = "Advisory::<14>")]
+        holds_clients: bool,
     },
     /// A task's address on a network. The ingress network has only serving and fallback tasks.
     Task {

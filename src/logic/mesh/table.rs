@@ -15,7 +15,7 @@ use skep_model::task::{Address, Task};
 
 use super::caller_names;
 use super::hostnames::Hostnames;
-use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, relay};
+use super::{InterfaceAddresses, MeshRecord, MeshRecords, PublishedPort, held, relay};
 
 /// A task on this node.
 #[derive(Clone, Debug)]
@@ -127,6 +127,9 @@ pub(crate) fn table(
     builder.add_peers(local_node, records);
     builder.add_listeners(local_node, interfaces, locals, records);
     builder.add_overlay(local_node, locals, records);
+    if let Some(held) = held::targets(locals, records) {
+        builder.add_route(OverlayRoute::Held(held));
+    }
     // These routes alone give the proxy no work.
     let is_passive = |route: &OverlayRoute| match route {
         OverlayRoute::Relay(relay) => relay.role == RelayRole::Reachable,
@@ -275,7 +278,7 @@ impl TableBuilder {
             for port in &ports {
                 // No other replica can serve a host-mode port.
                 let serves = in_rotation || (local.fallback && port.mode == PublishMode::Host);
-                let lease = first_address.filter(|_| serves);
+                let lease = first_address.filter(|_| serves && !task.is_closed());
                 let addr = lease.map(|it| SocketAddr::new(IpAddr::V4(it.address), port.target));
                 let backend = addr.map(|addr| Backend { task: *advertised_id, addr, node: None });
                 all.add_task_port(task.service, port, backend);
@@ -412,7 +415,7 @@ impl TableBuilder {
 fn overlay_services(records: &MeshRecords) -> BTreeMap<(NetworkId, ServiceId), Service> {
     let mut services = BTreeMap::new();
     for record in records.iter() {
-        if let MeshRecord::Service { network, service, name, aliases, vip, ports } = record
+        if let MeshRecord::Service { network, service, name, aliases, vip, ports, .. } = record
             && ports.is_empty()
         {
             let (name, aliases) = (name.clone(), aliases.clone());

@@ -43,6 +43,7 @@ fn service(network: NetworkId, id: u128, name: &str, vip: u8, ports: &[u16]) -> 
         aliases: vec!["Alias".to_owned()],
         vip: (vip != 0).then(|| [10, 0, 1, vip].into()),
         ports: ports.iter().copied().map(port).collect(),
+        holds_clients: false,
     }
 }
 
@@ -115,6 +116,7 @@ fn format_table(table: &RouteTable) -> String {
                 writeln!(text, "name {name}: {addresses:?}").unwrap();
             }
             OverlayRoute::Relay(relay) => writeln!(text, "{relay:?}").unwrap(),
+            OverlayRoute::Held(targets) => writeln!(text, "{targets:?}").unwrap(),
             OverlayRoute::FloatingIp(route) => writeln!(text, "{route:?}").unwrap(),
             OverlayRoute::Peer { node, address } => {
                 writeln!(text, "node {} {address}", node.0.0).unwrap();

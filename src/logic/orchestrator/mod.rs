@@ -20,6 +20,7 @@ mod placement;
 mod reaper;
 mod replicated;
 mod restart;
+mod rollout;
 mod schedule;
 mod standby;
 #[cfg(test)]
@@ -147,7 +148,9 @@ pub fn reconcile(
         handover::discard_successors(tx);
         handover::replace_leaving(tx);
     }
+    rollout::direct_tasks(tx);
     outcome.has_pending = placement::place_tasks(tx) || nodes::has_task_without_device(tx);
+    rollout::direct_tasks(tx);
     handover::stop_leaving(tx);
     update::park_unplaced(tx, service_state.update.as_mut(), wake);
     restart::promote(tx, service_state, wake);

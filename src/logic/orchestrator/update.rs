@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skep_base::id::TaskId;
 use skep_base::time::{Span, Time};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::service::{
     FailureAction, Mode, OnDisconnect, Service, UpdateConfig, UpdateOrder, UpdateState,
@@ -21,7 +20,7 @@ use skep_model::task::{Task, TaskState};
 
 use super::restart::{exited_on_its_own, may_reschedule};
 use super::transaction::{SlotKey, Transaction};
-use super::{WakeTime, global, handover};
+use super::{WakeTime, global, handover, rollout};
 use crate::allocator;
 use crate::data::exclusive_volume;
 
@@ -217,8 +216,9 @@ impl RollingUpdate {
     fn monitor(&mut self, tx: &mut Transaction<'_>, config: UpdateConfig) -> Option<TaskId> {
         let now = tx.now.mono;
         // Pausing the update of an only replica would protect nothing.
-        let requires_health =
-            config.on_failure == FailureAction::Rollback || tx.slots().occupied.len() > 1;
+        let requires_health = config.on_failure == FailureAction::Rollback
+            || tx.slots().occupied.len() > 1
+            || rollout::is_supervised(tx);
         let mut newest = None;
         self.new_tasks.retain(|id, since| {
             let Some(task) = tx.task(*id) else { return false };
@@ -450,9 +450,7 @@ fn handle_failure(
 ) -> Progress {
     let cause = format!("due to failure or early termination of task {task}");
     let mut rollback_error = String::new();
-    // `compose update` decides itself, because the new image may have migrated the data.
-    let is_supervised = label::PREVIOUS_IMAGE.is_set(&tx.service().spec.labels);
-    if !is_rollback && !is_supervised && config.on_failure == FailureAction::Rollback {
+    if !is_rollback && !rollout::is_supervised(tx) && config.on_failure == FailureAction::Rollback {
         match restore_previous_spec(tx, restarted_from) {
             Ok(()) => {
                 let message = format!("update rolled back {cause}");

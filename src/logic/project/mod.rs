@@ -1,13 +1,14 @@
 //! Answers questions about all the data of a Compose project. The project commands and the cluster
-//! check ask them; the leader runs no project.
+//! check ask them.
 //!
 //! A project is not one [`Group`]: its data may be on several nodes, and a service that is tied to its
 //! node must not keep the others there. [`standby`] protects its groups, and [`relocation`] checks
-//! their move. [`interrupted`] reports the commands that have not ended.
+//! their move. [`interrupted`] reports the commands that have not ended, and [`updates`] the rollouts.
 
 mod interrupted;
 mod relocation;
 mod standby;
+mod updates;
 
 use std::collections::BTreeSet;
 
@@ -26,6 +27,7 @@ use skep_model::revision::Revisions;
 use skep_model::service::Service;
 use skep_model::volume::Claim;
 
+pub use self::updates::rollout_status;
 use super::data::local_data;
 use super::data::locate::followed_claim;
 use super::data::{Catalog, Group, all_slots, image_volumes, mounted_names, sample_task};
@@ -167,6 +169,8 @@ impl<'a> Project<'a> {
             is_restored: self.record.history.is_restored,
             revisions: Some(self.record.history.revisions.clone())
                 .filter(|revisions| *revisions != Revisions::default()),
+            revision_summary: self.revision_summary(),
+            rollout: self.rollout_status(),
             details: Vec::new(),
         }
     }
@@ -295,14 +299,14 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
         let notice = ProjectNotice {
             name: (*name).to_owned(),
             problem: standby.problem.clone(),
-            hint: project.hint().unwrap_or_default(),
+            hint: project.running_update().or_else(|| project.hint()).unwrap_or_default(),
             stopped_by_backup: project.backup_problem().unwrap_or_default(),
-            revision: project.record.history.revisions.summary(),
-            revision_problem: project.revision_problem().unwrap_or_default(),
-            refusal: project.record.history.revisions.refused.clone(),
+            revision: project.revision_summary(),
+            revision_problem: project.update_problem().unwrap_or_default(),
             details: Vec::new(),
         };
-        let problems = [&notice.problem, &notice.hint, &notice.stopped_by_backup];
+        let problems =
+            [&notice.problem, &notice.hint, &notice.stopped_by_backup, &notice.revision_problem];
         if problems.iter().any(|problem| !problem.is_empty()) || !notice.revision.is_empty() {
             notices.push(notice);
         }
@@ -311,11 +315,9 @@ pub fn notices(catalog: &Catalog<'_>) -> Vec<ProjectNotice> {
         catalog.projects().iter().filter(|(name, _)| !deployed.contains(name.as_str()))
     {
         if let Some(problem) = interrupted::problem_while_down(catalog, name, record) {
-            let refusal = record.history.revisions.refused.clone();
-            let mut notice = ProjectNotice { name: name.clone(), refusal, ..<_>::default() };
-            notice.problem = problem;
-            notices.push(notice);
+            notices.push(ProjectNotice { name: name.clone(), problem, ..<_>::default() });
         }
     }
+    notices.extend(updates::refusal_notices(catalog));
     notices
 }

@@ -5,14 +5,13 @@
 //! completed a round.
 
 use skep_base::time::{Span, Time};
-use skep_model::label;
 use skep_model::problem::Problem;
 use skep_model::restore_point::Reason;
 use skep_model::service::Labels;
 use skep_model::standby::{
-    Copied, FailureKind, Freshness, NodeAction, Phase, Round, Standby, Summary,
+    Copied, FailureKind, Freshness, NodeAction, Phase, Round, RoundOutcome, Standby, Summary,
 };
-use skep_model::update_labels::PLAIN_ROUND_SUFFIX;
+use skep_model::volume_move::ERROR_BYTES_MAX;
 
 use super::Context;
 use super::io::Action;
@@ -26,6 +25,9 @@ const FIRST_ROUND_TIMEOUT: Span = Span::from_secs(15);
 
 /// How long an image update waits for its restore point.
 const UPDATE_DELAY_MAX: Span = Span::from_secs(120);
+
+/// A request for a round waits this long for an absent node, or for rounds that keep failing.
+const REQUEST_GRACE: Span = Span::from_secs(5);
 
 /// How many rounds in a row may fail before that is reported, or an update stops waiting.
 const FAILURES_TOLERATED: u32 = 2;
@@ -55,6 +57,12 @@ pub(super) struct Rounds {
     update_since: Option<Time>,
     /// A job has completed since the start of the last round.
     is_requested: bool,
+    /// The stored request that the running round has started after.
+    serving: Option<u64>,
+    /// The last request that a round has served, with that round's summary.
+    served: Option<(u64, Summary)>,
+    /// The pending request, and since when it waits.
+    request_since: Option<(u64, Time)>,
 }
 
 impl Rounds {
@@ -79,7 +87,9 @@ impl Rounds {
         }
         let is_update = has_update(&record.copied.images, &plan.wanted.images);
         let has_new_data = record.copied.data != plan.wanted.data;
-        let is_urgent = self.failures == 0 && (is_update || has_new_data || self.is_requested);
+        let request = record.pending_request().filter(|it| !self.has_served(it.id));
+        let is_awaited = is_update || has_new_data || self.is_requested || request.is_some();
+        let is_urgent = self.failures == 0 && is_awaited;
         if !is_urgent
             && self.slices.due().is_some_and(|due| cx.is_due(due))
             && let Some(length) = self.slices.begin(cx.now.mono, self.due)
@@ -89,9 +99,40 @@ impl Rounds {
         if !is_urgent && !cx.is_due(self.due) {
             return Vec::new();
         }
-        let has_reason = is_update && !is_plain_request(&record.copied.images, &plan.wanted.images);
+        let has_reason = is_update || request.is_some_and(|it| it.is_before_update);
         let reason = if has_reason { Reason::Update } else { Reason::Interval };
-        vec![Action::OnHolder(NodeAction::CheckDisk), self.begin(record, &plan.wanted, reason, cx)]
+        let round = self.begin(record, &plan.wanted, reason, cx);
+        self.serving = request.map(|it| it.id);
+        vec![Action::OnHolder(NodeAction::CheckDisk), round]
+    }
+
+    fn has_served(&self, request: u64) -> bool {
+        self.served.is_some_and(|(served, _)| served == request)
+    }
+
+    /// How the record's pending request ends, once that is known. `obstacle` keeps rounds from running.
+    pub(super) fn request_outcome(
+        &mut self,
+        record: &Standby,
+        obstacle: Option<&Problem>,
+        has_holder_failed: bool,
+        cx: &mut Context<'_>,
+    ) -> Option<(u64, RoundOutcome)> {
+        let request = record.pending_request()?.id;
+        if let Some((_, summary)) = self.served.filter(|(served, _)| *served == request) {
+            return Some((request, RoundOutcome::Copied(summary.point)));
+        }
+        self.request_since.take_if(|(known, _)| *known != request);
+        let (_, since) = *self.request_since.get_or_insert((request, cx.now.mono));
+        // A new leader has yet to hear from the nodes.
+        if !cx.is_due(since + REQUEST_GRACE) {
+            return None;
+        }
+        if has_holder_failed {
+            return Some((request, RoundOutcome::HolderFailed));
+        }
+        let reason = obstacle.cloned().or_else(|| self.error())?;
+        Some((request, RoundOutcome::Failed(reason.truncated(ERROR_BYTES_MAX))))
     }
 
     pub(super) fn begin(
@@ -102,7 +143,7 @@ impl Rounds {
         cx: &Context<'_>,
     ) -> Action {
         self.running = Some((cx.now.mono, wanted.clone()));
-        self.is_requested = false;
+        (self.is_requested, self.serving) = (false, None);
         // Without tasks, a pause delays nothing.
         let max_pause = if record.phase.blocks_tasks() || self.at_shutdown.is_pending() {
             Round::UNLIMITED_PAUSE
@@ -110,14 +151,18 @@ impl Rounds {
             record.settings.max_pause
         };
         self.slices = Slices::default();
+        // A power cut can keep a write and lose its file's modification time. A switchover, a restore
+        // and the point of a rollout cannot wait for slices to find that write.
+        let must_be_exact = record.phase == Phase::Verifying
+            || reason == Reason::Restore
+            || record.pending_request().is_some_and(|request| request.is_before_update);
         Action::Round(Round {
             holder: wanted.holder,
             started: cx.now.wall,
             reason,
             max_pause,
             history_bytes: record.settings.history_bytes,
-            // A switchover relies on one round that compares all files.
-            has_slices: record.phase != Phase::Verifying,
+            has_slices: !must_be_exact,
         })
     }
 
@@ -138,6 +183,7 @@ impl Rounds {
                 self.failures = 0;
                 self.error = None;
                 self.last = Some((copied, summary));
+                self.served = self.serving.map(|request| (request, summary)).or(self.served);
                 self.last_change = summary.source_clock;
                 self.count += 1;
                 self.duration = now.since(start);
@@ -242,16 +288,6 @@ impl Rounds {
     }
 }
 
-/// Whether the only change is a request for an ordinary round.
-fn is_plain_request(old: &Labels, new: &Labels) -> bool {
-    let mut images = new.clone();
-    images.retain(|key, _| !label::POINT_REQUEST.has_name(key));
-    label::POINT_REQUEST.get(new).is_some_and(|it| it.ends_with(PLAIN_ROUND_SUFFIX))
-        && !has_update(old, &images)
-}
-
 fn has_update(old: &Labels, new: &Labels) -> bool {
-    new.iter().any(|(key, value)| {
-        old.get(key).map_or(label::POINT_REQUEST.has_name(key), |old| old != value)
-    })
+    new.iter().any(|(service, image)| old.get(service).is_some_and(|old| old != image))
 }

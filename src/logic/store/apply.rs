@@ -166,6 +166,7 @@ impl Store {
                 let old = self.remove_resource(resource.id);
                 let key = (resource.kind.clone(), resource.name.clone());
                 self.indexes.resource_names.insert(key, resource.id);
+                self.indexes.rollouts.insert(resource);
                 self.resources.insert(resource.id, Arc::clone(resource));
                 old
             }
@@ -263,6 +264,7 @@ impl Store {
     fn remove_resource(&mut self, id: ResourceId) -> Option<Stored> {
         let old = self.resources.remove(&id)?;
         self.indexes.resource_names.remove(&(old.kind.clone(), old.name.clone()), id);
+        self.indexes.rollouts.remove(&old);
         Some(Stored::Resource(old))
     }
 }

@@ -11,6 +11,7 @@ mod feed;
 mod files;
 mod heartbeat;
 mod index;
+mod rollouts;
 mod snapshot;
 mod stored;
 #[cfg(test)]
@@ -43,6 +44,8 @@ pub(crate) use self::apply::Applied;
 pub use self::apply::{ApplyResult, Effect};
 pub(crate) use self::feed::Feed;
 use self::index::Index;
+use self::rollouts::RolloutIndex;
+pub use self::rollouts::StoredRollout;
 pub(crate) use self::snapshot::SnapshotError;
 use crate::volume_record::VolumeRecord;
 
@@ -86,6 +89,7 @@ struct Indexes {
     /// An address can have two holders only between two changes of one entry.
     /// A service and its tasks may hold the same address ([`Task::borrows`]).
     leases: BTreeSet<(NetworkId, Ipv4Addr, Lease)>,
+    rollouts: RolloutIndex,
 }
 
 /// The holder of an IP address.
@@ -188,7 +192,7 @@ impl Store {
     }
 
     /// All services in id order.
-    pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
+    pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> + Clone {
         self.services.values()
     }
 

@@ -77,6 +77,7 @@ impl Worker {
                             prepare(state, now, config, &self.networks, files, self.fence, &owners)
                         }
                         ActionKind::Start => Some(start(state, now, &self.session)),
+                        ActionKind::SetGate => state.begin_gate().map(Action::SetGate),
                         ActionKind::CheckConnections => {
                             Some(Action::CheckConnections { pid: state.pid })
                         }
@@ -128,6 +129,7 @@ impl Worker {
             }
             Outcome::Started { pid } => {
                 task_machine.retry = None;
+                task_machine.end_gate();
                 task_machine.on_started(now, pid);
                 if task_machine.exit.is_some() {
                     // The process exited before its start was reported. Report both, in order.
@@ -140,6 +142,10 @@ impl Worker {
             }
             Outcome::ConnectionsChecked { has_clients } => {
                 on_connections_checked(task_machine, now, has_clients);
+            }
+            Outcome::GateSet => {
+                task_machine.retry = None;
+                task_machine.end_gate();
             }
             Outcome::Signalled => task_machine.retry = None,
             Outcome::Cleaned => {
@@ -249,7 +255,7 @@ fn start(state: &mut TaskMachine, now: Now, session: &Session) -> Action {
     if state.status.state < TaskState::Starting {
         state.set_state(TaskState::Starting, now.wall, "starting", Problem::default());
     }
-    Action::Start { deadline: session.start_deadline(state) }
+    Action::Start { deadline: session.start_deadline(state), gate: state.begin_gate() }
 }
 
 fn await_hardware(state: &mut TaskMachine, now: Now, err: Problem) {
@@ -296,6 +302,7 @@ fn record_to_persist(
         ActionKind::Clean | ActionKind::Persist => true,
         ActionKind::Start => !state.is_leased(),
         ActionKind::Prepare
+        | ActionKind::SetGate
         | ActionKind::CheckConnections
         | ActionKind::Stop
         | ActionKind::Kill
@@ -396,6 +403,6 @@ fn handle_failure(
             state.persisted = state.previously_persisted;
             state.schedule_retry(now);
         }
-        ActionKind::Remove => state.schedule_retry(now),
+        ActionKind::Remove | ActionKind::SetGate => state.schedule_retry(now),
     }
 }

@@ -29,7 +29,8 @@ impl TaskMachine {
         // A task removed by a since-lost quorum shuts down normally, and its slot gets a new task.
         let desired =
             if highest > task.desired { highest.min(TaskState::Shutdown) } else { highest };
-        self.unassigned = false;
+        (self.unassigned, self.is_from_manager) = (false, true);
+        self.has_had_gate |= self.task.gate.is_some();
         self.task = if task.desired == desired {
             Arc::clone(task)
         } else {
@@ -43,7 +44,13 @@ impl TaskMachine {
             self.stop_assuming_healthy();
         }
         if is_first || complete {
+            let hooks = self.status.progress.hooks.take();
             self.merge_status(now, &task.status);
+            if hooks.is_some() && !is_first {
+                self.status.progress.hooks = hooks;
+            } else {
+                self.restore_hooks(&task.status.progress);
+            }
         } else if task.status.state.is_terminal() && !self.is_terminal() {
             self.status = task.status.clone();
             self.reported_status = Some(task.status.clone());

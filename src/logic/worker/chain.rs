@@ -379,6 +379,7 @@ fn successor(task: &Task, status: &TaskStatus, root: TaskId, n: u32, now: Now) -
             ports: status.ports.clone(),
             condition: None,
             is_final_exit: false,
+            progress: <_>::default(),
         },
         ..task.clone()
     }

@@ -15,11 +15,13 @@ use skep_base::id::{NodeId, TaskId};
 use skep_base::time::{Span, Time, Wall};
 use skep_model::cluster::Fence;
 use skep_model::data_name::DataName;
+use skep_model::deployment::Hook;
 use skep_model::network::Network;
 use skep_model::node::NodeDescription;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, Contents, TaskFile};
 use skep_model::protocol::route::{ListenKey, RouteError, RouteTable};
+use skep_model::rollout::Gate;
 use skep_model::service::ContainerSpec;
 use skep_model::task::Task;
 use skep_model::volume_copy::{Claims, Mismatch};
@@ -74,6 +76,8 @@ pub enum Input {
     Local { task: TaskId, command: LocalCommand },
     /// A probe finished or was skipped.
     ProbeFinished { task: TaskId, result: ProbeResult },
+    /// The hooks of [`Output::RunHooks`] have ended.
+    HooksFinished { task: TaskId, result: Result<(), Problem> },
     /// A container exited, whether or not it was asked to. May be delivered more than once.
     Exited { task: TaskId, exit: Exit },
     /// The proxy applied the route table of this generation, possibly refusing some ports.
@@ -105,6 +109,8 @@ pub enum Outcome {
     Started { pid: u32 },
     /// The result of [`Action::CheckConnections`].
     ConnectionsChecked { has_clients: bool },
+    /// The result of [`Action::SetGate`].
+    GateSet,
     /// The signal was sent, or the process no longer existed.
     Signalled,
     /// Only the task's log and exit record remain, for history.
@@ -195,6 +201,9 @@ pub enum Output {
     /// Run a health probe, concurrently with any action; the response is [`Input::ProbeFinished`]. A task
     /// has at most one probe in progress.
     Probe { task: TaskId, probe: Probe },
+    /// Run these hooks in the container, in order and concurrently with any action. The response is
+    /// [`Input::HooksFinished`].
+    RunHooks { task: TaskId, hooks: Vec<Hook> },
     /// Send this route table to the proxy; the response is [`Input::RoutesApplied`].
     Routes {
         /// Increases with each table.
@@ -241,7 +250,11 @@ pub enum Action {
         /// The expiry of the task's current lease. After that time the outcome is
         /// [`Outcome::LeaseExpired`].
         deadline: Option<Time>,
+        /// Set before the process runs.
+        gate: Option<Gate>,
     },
+    /// Replace or remove the gate of a running container.
+    SetGate(Gate),
     /// Find out whether clients are still connected to the container with this process.
     CheckConnections { pid: u32 },
     /// Send the stop signal from the spec or image.

@@ -52,6 +52,7 @@ mod next_step;
 mod owners;
 pub mod queue;
 mod restarts;
+mod rollout;
 mod routes;
 mod session;
 mod task_machine;
@@ -189,6 +190,7 @@ impl Worker {
             Input::DeviceLost { task } => self.interrupt(now, task, Interruption::LostDevice),
             Input::Local { task, command } => self.handle_local_command(task, command),
             Input::ProbeFinished { task, result } => self.handle_probe_result(now, task, &result),
+            Input::HooksFinished { task, result } => self.handle_hook_result(task, result),
             Input::Exited { task, exit } => {
                 if let Some(state) = self.tasks.get_mut(&task) {
                     state.on_exited(exit);
@@ -216,6 +218,7 @@ impl Worker {
             self.issue_actions(now, out);
         }
         self.issue_probes(now, out);
+        self.follow_rollouts(out);
         self.restarts.update(&mut self.tasks);
         self.send_report(out);
     }

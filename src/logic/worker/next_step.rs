@@ -69,6 +69,14 @@ fn desired_step(state: &TaskMachine, now: Time, applied: u64) -> Step {
         {
             stop(state, stopping, now, applied)
         }
+        (HostState::Running, Desired::Ready | Desired::Running) if state.needs_gate() => {
+            Step::Act(ActionKind::SetGate)
+        }
+        (HostState::Created | HostState::Running, Desired::Ready | Desired::Running)
+            if state.has_open_record() =>
+        {
+            Step::Act(ActionKind::Persist)
+        }
         (HostState::Empty | HostState::Cleaned, Desired::Stopped)
         | (HostState::Created, Desired::Ready)
         | (HostState::Running, Desired::Ready | Desired::Running)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use skep_base::time::{Now, Span, Time, Wall};
 use skep_model::problem::Problem;
+use skep_model::rollout::Gate;
 use skep_model::service::OnDisconnect;
 use skep_model::status::Condition;
 use skep_model::task::{Address, Task, TaskState, TaskStatus};
@@ -75,6 +76,7 @@ pub(super) enum HostState {
 pub(super) enum ActionKind {
     Prepare,
     Start,
+    SetGate,
     CheckConnections,
     Stop,
     Kill,
@@ -99,6 +101,8 @@ pub(super) struct PersistedState {
     keeps_image_volumes: bool,
     /// The task runs although it is unhealthy.
     unhealthy: bool,
+    /// A task that starts from its record must be as closed, or as open, as it was.
+    pub(super) closure: Option<u64>,
 }
 
 /// The simplified desired state of a task.
@@ -204,6 +208,13 @@ pub(super) struct TaskMachine {
     pub(super) health: Option<Health>,
     /// The container's process id.
     pub(super) pid: u32,
+    /// A manager has sent the task to this daemon, so its gate is not merely that of an old record.
+    pub(super) is_from_manager: bool,
+    /// An earlier version of the task had a gate.
+    pub(super) has_had_gate: bool,
+    /// The gate that this daemon has last set, and that of the action in progress.
+    pub(super) applied_gate: Option<Gate>,
+    pub(super) requested_gate: Option<Gate>,
     /// When to reconcile the task next.
     pub(super) wake: Option<Time>,
 }
@@ -246,6 +257,10 @@ impl TaskMachine {
             check: None,
             health: None,
             pid: 0,
+            is_from_manager: false,
+            has_had_gate: false,
+            applied_gate: None,
+            requested_gate: None,
             wake: None,
         };
         state.restore_dynamic_ports();
@@ -388,6 +403,7 @@ impl TaskMachine {
             started_once,
             keeps_image_volumes: self.task.keeps_image_volumes,
             unhealthy: self.status.is_unhealthy(),
+            closure: self.task.closure(),
         }
     }
 
@@ -437,7 +453,7 @@ impl TaskMachine {
 
     /// Whether the task receives connections only if its service has no healthy task.
     pub(super) fn is_fallback(&self) -> bool {
-        self.can_serve() && !self.is_healthy() && self.task.keeps_unhealthy()
+        self.can_serve() && !self.is_healthy() && self.task.may_be_fallback()
     }
 
     fn can_serve(&self) -> bool {

@@ -6,7 +6,7 @@ use skep_base::time::Span;
 
 use super::engine;
 use crate::data_name::DataName;
-use crate::deployment::{self as stored, Hook, RestoredTag};
+use crate::deployment::{self as stored, FailedImage, Hook, RestoredTag};
 
 engine! {
     Deployment {
@@ -25,6 +25,8 @@ engine! {
             pinned_node: String,
             failover_after: Option<u64> as span,
             standby_excluded: Vec<DataName>,
+            never_pulls: bool,
+            failed_image: Option<FailedImage>,
             /// Only on a removed service: its image comes from a backup, and the next deploy takes
             /// no other.
             restored: Option<RestoredTag>,
@@ -98,6 +100,8 @@ impl From<stored::Deployment> for Deployment {
             pinned_node: stored.pinned_node.map(|node| node.to_string()).unwrap_or_default(),
             failover_after: stored.failover_after.map(Span::as_nanos),
             standby_excluded: stored.standby_excluded,
+            never_pulls: stored.never_pulls,
+            failed_image: stored.failed_image.map(|failed| *failed),
             restored: None,
         }
     }
@@ -124,6 +128,8 @@ impl TryFrom<Deployment> for stored::Deployment {
             pinned_node: parse_node("PinnedNode", &sent.pinned_node)?,
             failover_after: sent.failover_after.map(Span::from_nanos),
             standby_excluded: sent.standby_excluded,
+            never_pulls: sent.never_pulls,
+            failed_image: sent.failed_image.map(Box::new),
         })
     }
 }

@@ -24,6 +24,7 @@ pub mod project;
 pub mod project_backup;
 pub mod reflect;
 pub mod restore;
+pub mod rollout;
 mod security_opt;
 pub mod service;
 pub mod standby;

@@ -2,9 +2,10 @@
 
 use super::engine;
 use super::project_backup::SavedService;
+use super::rollout::RolloutStatus;
 use crate::data_name::DataName;
 use crate::problem::Problem;
-use crate::revision::{Refusal, Revisions, RevisionsSwap};
+use crate::revision::{Revisions, RevisionsSwap};
 
 /// The kind of the store resources. Their name is the project's, and their payload is JSON.
 pub const RESOURCE_KIND: &str = "project-files";
@@ -136,6 +137,10 @@ engine! {
             /// `compose restore` has brought the project's data to this cluster.
             is_restored: bool,
             revisions: Option<Revisions>,
+            /// As in `7 (8 failed)`.
+            revision_summary: String,
+            /// The project's last rollout.
+            rollout: Option<RolloutStatus>,
         }
         problems { move_problems }
     }
@@ -226,7 +231,6 @@ engine! {
             revision: String,
             /// A revision has failed, or the first one does not work yet.
             revision_problem: Problem,
-            refusal: Option<Refusal>,
         }
         problems { problem, hint, stopped_by_backup, revision_problem }
     }

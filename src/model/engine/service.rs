@@ -23,6 +23,8 @@ engine! {
             /// Only present with `?status=true`.
             service_status: Option<ServiceStatus>,
             job_status: Option<JobStatus>,
+            /// A halted rollout has changed the service. Docker does not have this field.
+            has_unfinished_update: bool,
             /// Why the service is held or cannot use its data. Docker does not have this field.
             warnings: Vec<Problem>,
         }

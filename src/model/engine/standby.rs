@@ -66,8 +66,10 @@ problem: Problem,
             /// Why the last promotion or restore failed.
             error: Problem,
             error_kind: Option<FailureKind>,
-            /// The values of the label `skep.update.point-request` that the leader has handled.
-            point_requests: String,
+            /// The ID of the last request for a round that has ended, and whether that round has
+            /// copied the data.
+            ended_request: u64,
+            has_served_request: bool,
         }
         problems { failover_obstacle, problem, destination_problem, error }
     }

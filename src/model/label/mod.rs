@@ -2,7 +2,7 @@
 //!
 //! These are Docker's labels, those that the manual documents, and those of images. Their names and
 //! text forms are frozen and private to this crate, so other code handles only decoded values.
-//! skep's own state has typed fields instead, apart from [`crate::update_labels`].
+//! skep's own state has typed fields instead.
 
 #[cfg(test)]
 mod tests;
@@ -43,14 +43,6 @@ pub const DEPENDS_ON: Label<Vec<Dependency>> = Label::new("com.docker.compose.de
 
 /// On images: the builder's ID for each platform.
 pub const BUILD_IDS: Label<Vec<String>> = Label::new("skep.build");
-
-/// On services, until `compose update` is finished: the image from before it.
-pub const PREVIOUS_IMAGE: Label<String> = Label::new("skep.update.previous-image");
-/// Marks the services that an unfinished revision has written. See `update_labels::RevisionStep`.
-pub const REVISION_STEP: Label<String> = Label::new("skep.update.revision-step");
-
-/// On services: a new value requests a restore point from the standbys of their data.
-pub const POINT_REQUEST: Label<String> = Label::new("skep.update.point-request");
 
 // Containers
 

@@ -10,7 +10,7 @@ use skep_base::time::Span;
 use super::Upgrade;
 use crate::compose_labels::has_compose_labels;
 use crate::data_name::DataName;
-use crate::deployment::{DataPlan, Deployment, Hook, RestoredTag};
+use crate::deployment::{DataPlan, Deployment, FailedImage, Hook, RestoredTag};
 use crate::engine;
 use crate::kind::ServiceKind;
 use crate::label::{self, Label, OneOff, Value};
@@ -35,6 +35,12 @@ pub(super) const PREFERRED_NODE: Label<NodeId> = Label::new("skep.data.node");
 pub(super) const MOVES: Label<u64> = Label::new("skep.data.moves");
 pub(super) const PINNED_NODE: Label<NodeId> = Label::new("skep.stack.node");
 pub(super) const FAILOVER_AFTER: Label<Span> = Label::new("skep.standby.failover-after");
+pub(super) const NEVER_PULLS: Label<Present> = Label::new("skep.update.disabled");
+
+// On services and removed services.
+pub(super) const FAILED_IMAGE: Label<String> = Label::new("skep.update.failed-image");
+/// Digests, separated by commas.
+pub(super) const FAILED_MANIFESTS: Label<String> = Label::new("skep.update.failed-manifests");
 
 // The prefixes of lists, which had one label for each item. The label ended with the item's number.
 pub(super) const DATA_BINDS: &str = "skep.data.bind.";
@@ -86,6 +92,9 @@ impl Upgrade for RemovedService {
         let is_standalone = take(&mut self.labels, &STANDALONE).is_some();
         self.kind = kind(&self.labels, is_standalone);
         self.restored = take(&mut self.labels, &RESTORED);
+        self.failed_image = take_failed_image(&mut self.labels);
+        // Each deploy takes this from the file.
+        NEVER_PULLS.remove(&mut self.labels);
     }
 }
 
@@ -145,7 +154,16 @@ pub(super) fn take_deployment(labels: &mut Labels) -> Deployment {
         pinned_node: take(labels, &PINNED_NODE),
         failover_after: take(labels, &FAILOVER_AFTER),
         standby_excluded: take_list::<DataName>(labels, STANDBY_EXCLUDED),
+        never_pulls: take(labels, &NEVER_PULLS).is_some(),
+        failed_image: take_failed_image(labels),
     }
+}
+
+fn take_failed_image(labels: &mut Labels) -> Option<Box<FailedImage>> {
+    let image = labels.remove(FAILED_IMAGE.name)?;
+    let manifests = take_text(labels, &FAILED_MANIFESTS);
+    let manifests = manifests.split_terminator(',').map(str::to_owned).collect();
+    Some(Box::new(FailedImage { image, manifests }))
 }
 
 pub(super) fn take<T: Value>(labels: &mut Labels, label: &Label<T>) -> Option<T> {

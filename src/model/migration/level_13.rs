@@ -18,7 +18,7 @@ use skep_base::encoding::schema::{self, Target};
 use super::labels::{self, Checksum, Hooks, Present};
 use super::messages::{self, HELD, HOLDS};
 use super::{TYPED_STATE_LEVEL, Upgrade};
-use crate::deployment::{DataPlan, Deployment};
+use crate::deployment::{DataPlan, Deployment, FailedImage};
 use crate::engine::deployment as json;
 use crate::label::{self, Label, Value};
 use crate::payload::Annotations;
@@ -94,6 +94,7 @@ impl Downgrade for RemovedService {
     fn downgrade(&mut self) {
         put_flag(&mut self.labels, &labels::STANDALONE, take(&mut self.kind).is_standalone());
         put(&mut self.labels, &labels::RESTORED, self.restored.take());
+        put_failed_image(&mut self.labels, self.failed_image.take());
     }
 }
 
@@ -158,6 +159,8 @@ fn put_deployment(to: &mut Labels, deployment: Deployment) {
         pinned_node,
         failover_after,
         standby_excluded,
+        never_pulls,
+        failed_image,
     } = deployment;
     put_flag(to, &labels::AUTO_REMOVE, auto_remove);
     put(to, &labels::AWAIT_CLIENT, await_client);
@@ -182,6 +185,15 @@ fn put_deployment(to: &mut Labels, deployment: Deployment) {
     put(to, &labels::PINNED_NODE, pinned_node);
     put(to, &labels::FAILOVER_AFTER, failover_after);
     put_list(to, labels::STANDBY_EXCLUDED, &standby_excluded);
+    put_flag(to, &labels::NEVER_PULLS, never_pulls);
+    put_failed_image(to, failed_image);
+}
+
+fn put_failed_image(to: &mut Labels, failed: Option<Box<FailedImage>>) {
+    if let Some(failed) = failed {
+        put_text(to, &labels::FAILED_IMAGE, &failed.image);
+        put_text(to, &labels::FAILED_MANIFESTS, &failed.manifests.join(","));
+    }
 }
 
 fn put<T: Value>(labels: &mut Labels, label: &Label<T>, value: Option<T>) {

@@ -1,7 +1,7 @@
 //! Brings the objects that earlier releases have stored or sent into today's types.
 //!
 //! Most migrations run inside the decoder of each type. They therefore apply wherever such a value
-//! is read: in log entries, snapshots, backups, task records and messages.  The two that need the
+//! is read: in log entries, snapshots, backups, task records and messages.  Those that need the
 //! store are called by the code that has it.
 //!
 //! | File | Job |
@@ -10,6 +10,7 @@
 //! | `messages` | Reads holds, conditions and kinds of failures from their messages |
 //! | `problems` | The layouts that have an error both as text and as fields |
 //! | `resources` | Migrates the payloads of store resources |
+//! | `updates` | Turns an unfinished `compose update` into a halted rollout |
 //! | `level_13` | Writes those forms again, while release 0.10.0 may have to read them |
 
 mod labels;
@@ -19,6 +20,7 @@ mod problems;
 mod resources;
 #[cfg(test)]
 mod tests;
+mod updates;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use skep_base::encoding::schema;
@@ -28,6 +30,10 @@ pub use self::level_13::{CONFIDENTIAL_LABELS, downgrade_json, upgrade_json};
 pub(crate) use self::messages::upgrade_standby;
 pub(crate) use self::resources::upgrade_dispatcher;
 pub use self::resources::{image_path_of_early_claim, raised_resource};
+pub use self::updates::{
+    check_update_labels, is_progress_label, remove_progress_labels, take_update_progress,
+    unfinished_update,
+};
 use crate::payload::Annotations;
 use crate::project_record::RemovedService;
 use crate::service::{ServiceSpec, UpdateStatus};

@@ -4,11 +4,12 @@
 //! level 14 on, that place is empty if the error has more than a cause.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use skep_base::encoding::schema::{self, Since};
+use skep_base::encoding::schema::{self, Advisory, Since};
 use skep_base::time::Wall;
 
 use super::{TYPED_STATE_LEVEL, level_13, messages};
 use crate::problem::{Fields, Problem};
+use crate::rollout::TaskProgress;
 use crate::service::Port;
 use crate::status::Condition;
 use crate::task::{TaskState, TaskStatus};
@@ -73,6 +74,8 @@ struct StoredStatus {
     is_final_exit: bool,
     #[serde(with = "Since::<14>")]
     condition: Option<Condition>,
+    #[serde(with = "Advisory::<14>")]
+    progress: TaskProgress,
 }
 
 /// These stand in for the functions that `#[serde(remote = "Self")]` derives for other types.
@@ -90,6 +93,7 @@ impl TaskStatus {
             error_fields: fields,
             is_final_exit: self.is_final_exit,
             condition: self.condition.clone(),
+            progress: self.progress.clone(),
         };
         stored.serialize(serializer)
     }
@@ -107,6 +111,7 @@ impl TaskStatus {
             ports: stored.ports,
             is_final_exit: stored.is_final_exit,
             condition: stored.condition,
+            progress: stored.progress,
         })
     }
 }

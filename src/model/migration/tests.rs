@@ -30,7 +30,9 @@ const DEPLOYMENT: &str = r#"skep.auto-remove=true skep.await-client=0 skep.creat
     skep.data.group.1=shop_data skep.data.constraint.0=node.role==worker
     skep.data.node=0000000000000000000000002 skep.data.moves=3
     skep.stack.node=0000000000000000000000003 skep.standby.failover-after=2m0s
-    skep.standby.exclude.0=shop_cache"#;
+    skep.standby.exclude.0=shop_cache skep.update.disabled=true
+    skep.update.failed-image=web:1@sha256:1111111111111111111111111111111111111111111111111111111111111111
+    skep.update.failed-manifests=sha256:2222222222222222222222222222222222222222222222222222222222222222"#;
 
 fn labels(text: &str) -> Labels {
     let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
@@ -158,6 +160,8 @@ fn the_labels_of_removed_services_and_payloads_become_fields() {
 fn a_label_of_the_user_never_becomes_state() {
     let one_off = format!("{COMPOSE} com.docker.compose.oneoff=True");
     let own = DEPLOYMENT.split_whitespace().chain(["skep.standalone=true", "skep.run.lease=1h"]);
+    // The manifests of a failed image are state only together with that image.
+    let own = own.filter(|text| !text.starts_with("skep.update.failed-manifests="));
     let of_container = [one_off.as_str(), "skep.container_name=db", "skep.recreated=1"];
     let specs = own
         .map(|text| spec_with_labels(text, ""))

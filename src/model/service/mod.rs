@@ -137,26 +137,20 @@ impl ServiceSpec {
         self.data_guards.stays_with_volumes || super::label::STACK.is_set(&self.labels)
     }
 
-    /// Whether the specs differ at most in how they were written, and by a stop or a restart.
+    /// Whether the service belongs to this project or stack, and is no one-off task.
+    #[must_use]
+    pub fn is_part_of(&self, project: &str) -> bool {
+        super::label::STACK.get(&self.labels) == Some(project) && !self.kind().is_one_off()
+    }
+
+    /// Whether the specs differ at most in how they were written, by a stop or a restart, and by a
+    /// failed image.
     #[must_use]
     pub fn has_same_definition(&self, other: &Self) -> bool {
         let mut other = Self { as_written: self.as_written.clone(), ..other.clone() };
         (other.stopped, other.task.force_update) = (self.stopped, self.task.force_update);
-        self.without_update_labels() == other.without_update_labels()
-    }
-
-    /// Whether the specs differ, but only in the state of `compose update`.
-    #[must_use]
-    pub fn differs_only_in_update_labels(&self, other: &Self) -> bool {
-        self.labels != other.labels
-            && (self.stopped, self.task.force_update) == (other.stopped, other.task.force_update)
-            && self.has_same_definition(other)
-    }
-
-    fn without_update_labels(&self) -> Self {
-        let mut spec = self.clone();
-        spec.labels.retain(|key, _| !key.starts_with(super::update_labels::PREFIX));
-        spec
+        other.deployment.failed_image.clone_from(&self.deployment.failed_image);
+        *self == other
     }
 
     /// Whether the specs differ in a way that affects tasks. An update then replaces the tasks that

@@ -95,7 +95,8 @@ impl Routes {
             OverlayRoute::Name { .. }
             | OverlayRoute::Peer { .. }
             | OverlayRoute::Relay(_)
-            | OverlayRoute::FloatingIp(_) => None,
+            | OverlayRoute::FloatingIp(_)
+            | OverlayRoute::Held(_) => None,
         }
     }
 
@@ -123,6 +124,18 @@ impl Routes {
         let network = self.network_of(*to.ip())?;
         let target = Target::Address { network, address: *to.ip(), port: to.port() };
         self.local_tasks.networks(from).contains(&network).then_some(target)
+    }
+
+    /// Whether a client of `target` waits for a task, because a rollout has paused its project. The
+    /// project's own tasks do not wait, so that they find a service down as they would otherwise.
+    pub(super) fn holds_client(&self, target: Target, local_task: Option<Ipv4Addr>) -> bool {
+        let Some(held) = self.table.held() else { return false };
+        let is_held = |address: Ipv4Addr| held.addresses.binary_search(&address).is_ok();
+        match target {
+            _ if local_task.is_some_and(is_held) => false,
+            Target::Port(key) => self.ports.get(key).is_some_and(|port| port.holds_clients),
+            Target::Address { address, .. } => is_held(address),
+        }
     }
 
     /// Picks a backend of `target` that is not in `tried`, and counts a connection to it.

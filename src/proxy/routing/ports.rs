@@ -40,6 +40,8 @@ pub(crate) struct Port {
     pub(crate) counters: Counters,
     /// Set from a TCP client's arrival until a task next accepts a connection.
     pub(crate) unanswered: Option<Unanswered>,
+    /// The port listens even without a task, and its clients wait for one.
+    pub(crate) holds_clients: bool,
     pub(super) balancer: Balancer,
     pub(super) source: Source,
     socket: Option<OwnedFd>,
@@ -114,8 +116,8 @@ impl Port {
 
     /// Whether a task can answer, as far as the proxy knows.
     fn can_serve(&self) -> bool {
-        self.balancer.has_backends()
-            && self.unanswered.is_none_or(|it| it.probes < FAILED_PROBES_MAX)
+        let is_answering = self.unanswered.is_none_or(|it| it.probes < FAILED_PROBES_MAX);
+        self.holds_clients || (self.balancer.has_backends() && is_answering)
     }
 
     fn set_refusing(&mut self, poller: &Poller, interest: EpollFlags, key: Key, is_refusing: bool) {
@@ -194,6 +196,11 @@ impl Ports {
                 port.balancer.update(&listener.backends);
                 port.source = listener.source;
             }
+            if let Some(port) = self.ports.get_mut(key) {
+                let number = &listener.key.port;
+                port.holds_clients = table.held().is_some_and(|it| it.ports.contains(number));
+                port.unanswered.take_if(|_| port.holds_clients);
+            }
         }
     }
 
@@ -207,6 +214,7 @@ impl Ports {
                 socket: None,
                 is_refusing: false,
                 unanswered: None,
+                holds_clients: false,
                 fault: None,
                 accept_batch: 1,
                 last_full_batch: 0,

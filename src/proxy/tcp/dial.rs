@@ -6,9 +6,10 @@
 //!
 //! Dials are hedged: after 250 ms the proxy also dials the next task, and the first to accept wins.
 //! If all nodes respond that the task is gone, the local routes are stale, and the client waits a
-//! few seconds for new ones.
+//! few seconds for new ones. It waits for minutes while a rollout has paused the project.
 
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU32;
 use std::os::fd::{AsFd, AsRawFd};
 
 use nix::errno::Errno;
@@ -42,6 +43,9 @@ const DIALS_MAX: usize = 16;
 /// Maximum retries (a few seconds) while the host lacks descriptors or memory, or its routes are
 /// stale.
 const RETRIES_MAX: u8 = 20;
+
+/// How long a client waits for a project that a rollout has paused. It is then reset.
+const HOLD_SECS_MAX: u32 = 120;
 
 /// Tunnels that one client may lose before its task accepts.
 const LOST_TUNNELS_MAX: u8 = 3;
@@ -159,6 +163,14 @@ impl Tcp {
             flow.retries += 1;
             flow.tried.clear();
             return self.set_dial_timer(cx, key, false);
+        }
+        // When the project opens, all waiting clients dial at once, and some of those dials fail.
+        if flow.held_since.is_some() || cx.routes.holds_client(flow.target, flow.local_task) {
+            let now = NonZeroU32::MIN.saturating_add((cx.now / 1_000_000).try_into().unwrap_or(0));
+            if now.get().saturating_sub(flow.held_since.get_or_insert(now).get()) < HOLD_SECS_MAX {
+                (flow.retries, flow.tried) = (0, Vec::new());
+                return self.set_dial_timer(cx, key, false);
+            }
         }
         if let Some(counters) = cx.routes.counters(flow.target) {
             counters.unserved += 1;

@@ -1,6 +1,7 @@
 //! The state of a flow: one connection from a client to a task.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU32;
 use std::os::fd::{AsFd, OwnedFd};
 
 use nix::sys::epoll::EpollFlags;
@@ -45,6 +46,8 @@ pub(super) struct Flow {
     pub(super) retries: u8,
     /// The routes may be stale, so dialling the same tasks again later may succeed.
     pub(super) stale_routes: bool,
+    /// When the client began to wait for the end of a rollout, in `Context::now` seconds.
+    pub(super) held_since: Option<NonZeroU32>,
     queue_node: QueueNode,
 }
 
@@ -108,6 +111,7 @@ impl Flow {
             yielded: false,
             retries: 0,
             stale_routes: false,
+            held_since: None,
             queue_node: QueueNode::new(),
         }
     }

@@ -8,7 +8,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::epoll::EpollEvent;
 use nix::sys::socket::{Backlog, MsgFlags, listen, send, setsockopt, sockopt};
 use skep_base::id::{NetworkId, TaskId};
-use skep_model::protocol::route::{Backend, OverlayRoute, RouteTable};
+use skep_model::protocol::route::{Backend, HeldTargets, OverlayRoute, RouteTable};
 
 use super::dial::HEDGE_DELAY_US;
 use super::*;
@@ -220,6 +220,25 @@ fn hedged_flow(responds: [bool; 2]) -> (Fixture, [Task; 2], OwnedFd, Key) {
     assert!(proxy.tcp.flows[key].earlier_dial.is_some(), "the second task was not dialled");
     assert_eq!(proxy.cx.now, 250_000);
     (proxy, tasks, user, key)
+}
+
+#[test]
+fn a_client_of_a_paused_project_waits_for_two_minutes() {
+    let (network, address) = (NetworkId::new(1), Ipv4Addr::new(10, 0, 0, 9));
+    for (held, expected_secs) in [(vec![], 0), (vec![address], 120)] {
+        let (mut proxy, mut table) = (Fixture::new(), RouteTable::new());
+        let service = OverlayRoute::Service { address, network, backends: Vec::new() };
+        let held = OverlayRoute::Held(HeldTargets { ports: Vec::new(), addresses: held });
+        [service, held].into_iter().for_each(|route| table.insert_overlay(route).unwrap());
+        proxy.cx.routes.update(table, 1, 0);
+        let (_user, client) = socket::pair().unwrap();
+        let flow = Flow::new(Target::Address { network, address, port: 80 }, Some(client));
+        proxy.tcp.start(&mut proxy.cx, &mut proxy.tunnels, flow);
+        while !proxy.tcp.flows.keys().is_empty() && proxy.cx.now < 600_000_000 {
+            proxy.advance(HEDGE_DELAY_US);
+        }
+        assert_eq!(proxy.cx.now / 1_000_000, expected_secs);
+    }
 }
 
 /// Either task may win, and the other dial is abandoned.

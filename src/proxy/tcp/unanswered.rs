@@ -55,7 +55,10 @@ impl PortProbes {
 
     /// Records that a client of `port` waits for a task.
     pub(super) fn on_client(&mut self, cx: &mut Context, port: Key) {
-        if let Some(port) = cx.routes.ports.get_mut(port).filter(|it| it.unanswered.is_none()) {
+        if let Some(port) = cx.routes.ports.get_mut(port)
+            && port.unanswered.is_none()
+            && !port.holds_clients
+        {
             let next_probe_at = cx.now + FIRST_PROBE_AFTER_US;
             port.unanswered = Some(Unanswered { since: cx.now, next_probe_at, probes: 0 });
             self.start_at = earliest(self.start_at, Some(next_probe_at));

@@ -210,7 +210,8 @@ impl Tunnels {
                 OverlayRoute::Task { .. }
                 | OverlayRoute::Name { .. }
                 | OverlayRoute::Relay(_)
-                | OverlayRoute::FloatingIp(_) => {}
+                | OverlayRoute::FloatingIp(_)
+                | OverlayRoute::Held(_) => {}
             }
         }
         self.network_members.update(members, now);

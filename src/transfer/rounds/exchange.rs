@@ -11,12 +11,13 @@
 //! copy. If the leader runs [slices](super::comparison), the target only lists the files of the roots
 //! that it has from this source. The source then skips each file that has the listed size and
 //! metadata and is older than the last round, and sends a [`Query`] for the hashes of the others.
-//! In a move and before a switchover, both nodes read all their files instead. Either way, only the
-//! differences are sent.
+//! In a move, and before a switchover, a restore or a rollout, both nodes read all their files instead.
+//! Either way, only the differences are sent.
 
 use std::cell::RefCell;
 
 use serde::{Deserialize, Serialize};
+use skep_base::time::Wall;
 use skep_model::data_name::DataName;
 use skep_model::standby::{Method, Summary};
 
@@ -55,6 +56,9 @@ pub enum RoundMessage {
         source_clock: u64,
         /// What the standby writes in a day, on average.
         daily_bytes: Option<u64>,
+        /// The number and the time of the round's restore point. Only release 0.10.0 omits them.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        point: Option<(u64, Wall)>,
     },
     /// A [`Change::Block`] whose bytes follow as one deflate stream.
     CompressedBlock(u32),

@@ -102,7 +102,7 @@ fn commit(origin: Option<Origin>) -> Message {
 }
 
 fn stored(daily_bytes: Option<u64>) -> Message {
-    Message::Round(RoundMessage::Stored { source_clock: 1, daily_bytes })
+    Message::Round(RoundMessage::Stored { source_clock: 1, daily_bytes, point: None })
 }
 
 #[test]
@@ -131,6 +131,15 @@ fn most_frames_are_identical_in_both_directions() {
         assert_eq!(written(&message), frame(start, appended), "{message:?}");
         assert_eq!(read(&frame(start, appended)).unwrap(), message);
     }
+}
+
+#[test]
+fn the_point_of_a_round_follows_the_fields_that_0_10_reads() {
+    let point = Some((2, Wall(3)));
+    let message =
+        Message::Round(RoundMessage::Stored { source_clock: 1, daily_bytes: None, point });
+    assert_eq!(written(&message), frame(STORED, "00010203"));
+    assert_eq!(read(&frame(STORED, "00010203")).unwrap(), message);
 }
 
 /// Each case has what 0.10.0 appends, and then what this release appends. Its comment says why

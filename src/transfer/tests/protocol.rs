@@ -192,7 +192,7 @@ fn rounds_and_standby_copies_have_golden_bytes() {
         RoundMessage::Entry { name: b"f".to_vec(), header: 1 },
         RoundMessage::Commit(Commit { summary, method: Method::Hint, origin: None }),
         RoundMessage::Suspend,
-        RoundMessage::Stored { source_clock: 1, daily_bytes: None },
+        RoundMessage::Stored { source_clock: 1, daily_bytes: None, point: None },
     ];
     let changes = [
         Change::Put { path: path.clone(), kind: FileKind::Fifo, metadata: Metadata::sample() },

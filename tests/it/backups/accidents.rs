@@ -356,10 +356,12 @@ fn new_and_dropped_volumes_are_no_accidents() {
 fn an_unfinished_update_keeps_the_backup_and_fails_the_check_also_after_down() {
     let site = database_in_bind("'./data:/data'");
     site.run(BACKUP);
-    let image = site.node().api("/services/app_db")["Spec"]["TaskTemplate"]["ContainerSpec"].take();
-    let label = format!("skep.update.previous-image={}", image["Image"].as_str().unwrap());
+    let (dir, tarball) = (&site.node().dir, site.node().dir.join("broken.tar"));
+    let config = serde_json::json!({"Env": ["PATH=/nowhere"], "Created": "2090-01-01T00:00:00Z"});
+    crate::busybox::archive(&tarball, "plain:latest", &dir.join("busybox-root"), &config);
     let interrupt_update = || {
-        site.run(&format!("service update -d --label-add {label} app_db"));
+        site.node().ok(&["image", "load", "-q", "-i", tarball.to_str().unwrap()]);
+        assert_has(&site.fails("compose update --loaded --retry"), &["The new images stay"]);
         assert_refused(&site, &["the update of db is unfinished"]);
         site.run("compose down");
         assert_has(&site.problems(), &["is down, and the update of app_db is unfinished"]);
@@ -374,7 +376,7 @@ fn an_unfinished_update_keeps_the_backup_and_fails_the_check_also_after_down() {
     interrupt_update();
     let problem = site.problems();
     site.run(remedies(&problem).find(|command| command.ends_with("create")).unwrap());
-    assert_eq!(site.problems(), "");
+    assert_has(&site.problems(), &["see the choices, with 'skep compose -p app update'"]);
     site.run("compose down");
     site.run(remedies(&problem).find(|command| command.ends_with("--volumes")).unwrap());
     assert_eq!(site.problems(), "");

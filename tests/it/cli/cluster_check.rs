@@ -82,12 +82,9 @@ fn update(cluster: &mut Value, state: &str, age: i64) {
         json!({"State": state, "StartedAt": ago(age), "CompletedAt": ago(age)});
 }
 
-/// `compose update` has stopped the service, `age` seconds ago.
-fn stop_for_update(cluster: &mut Value, age: i64) {
-    cluster["service"]["UpdatedAt"] = ago(age).into();
-    cluster["service"]["Spec"]["Stopped"] = true.into();
-    cluster["service"]["Spec"]["Labels"] =
-        json!({"skep.update.previous-image": "web:1", "com.docker.stack.namespace": "app"});
+fn halt_update(cluster: &mut Value) {
+    cluster["service"]["HasUnfinishedUpdate"] = true.into();
+    cluster["service"]["Spec"]["Labels"] = json!({"com.docker.stack.namespace": "app"});
 }
 
 fn job(cluster: &mut Value, mode: &str, desired: u64) {
@@ -140,7 +137,7 @@ fn the_problems_of_the_dashboard_fail_only_the_strict_check() {
             |state| state["tasks"][4]["DesiredState"] = "running".into(),
             "crash loop",
         ),
-        ("shutdown:1", |state| stop_for_update(state, 1), "update unfinished"),
+        ("shutdown:1", halt_update, "update unfinished"),
         ("failed:9 running:4", |_| {}, "restarted"),
         ("failed:9000", |_| {}, "down: web.1 failed"),
         ("shutdown:9000", |_| {}, "down: web.1 stopped"),

@@ -40,7 +40,7 @@ fn a_tag_that_is_older_than_the_last_image_needs_a_request() {
     assert_eq!([up("web:3"), up("web")], ["3", "3"]);
 
     release_dated(&project, "web", 2);
-    assert_reports(&project, 0, UPDATE, "has gone back to an older image");
+    assert_reports(&project, 1, UPDATE, "has gone back to an older image");
     project.node.ok(&["rmi", &format!("{REGISTRY}/web:3")]);
     for line in ["pull", "down --rmi all"] {
         project.ok(line);
@@ -157,7 +157,7 @@ fn a_failed_image_does_not_start_after_down() {
     project.write(&format!("\n  web: {{image: {REGISTRY}/web:latest}}"));
     project.node.ok(&["service", "rm", "app_web"]);
     assert_reports(&project, 0, "up -d --pull always", "the newer one has failed");
-    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_reports(&project, 1, UPDATE, "has failed before");
 
     project.ok("down -v");
     project.ok("pull");

@@ -3,6 +3,7 @@
 mod images;
 mod platforms;
 mod revisions;
+mod rollouts;
 
 use std::fs;
 use std::process::{Child, Stdio};
@@ -75,6 +76,10 @@ fn choose(project: &Project<'_>, errors: &str, flags: &str) {
     let mut commands = errors.lines().filter_map(|line| line.strip_prefix("  skep compose "));
     let command = commands.find(|command| command.ends_with(flags)).expect(errors);
     project.ok(&format!("{command} --monitor 1"));
+}
+
+fn signal(child: &Child, signal: Signal) {
+    kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
 }
 
 /// Starts an update, and waits until `web` runs version 2.
@@ -152,16 +157,19 @@ fn a_late_crash_is_rolled_back_and_its_digest_is_skipped() {
     let errors = assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
     assert!(errors.contains("  | no table"), "{errors}");
     let check = project.node.fails(&["check", "--cluster", "--strict"]);
-    assert!(check.out.contains("app_web: update failed"), "{check:?}");
+    let texts = ["app_web: update failed", "'skep compose -p app update --retry'"];
+    assert!(texts.iter().all(|text| check.out.contains(text)), "{check:?}");
     assert_eq!(versions(), ["1"; 3]);
     assert_up_changes_nothing(&project, "up -d");
     project.ok("pull web");
     assert_up_changes_nothing(&project, "up -d");
     assert_eq!(project.ok("run --rm web $ echo $V"), "1");
-    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_reports(&project, 1, UPDATE, "has failed before");
     assert_eq!(versions(), ["1", "2", "2"]);
+    let errors = assert_reports(&project, 1, UPDATE, "is not up to date");
     fs::write(project.path("fixed"), "").unwrap();
-    project.ok(&format!("{UPDATE} --retry"));
+    let retry = crate::node::remedies(&errors).last().unwrap();
+    project.ok(&format!("{} --monitor 1", retry.strip_prefix("compose ").unwrap()));
     assert_eq!(versions(), ["2"; 3]);
 }
 
@@ -192,8 +200,8 @@ fn a_service_with_a_database_is_not_downgraded_unasked() {
     project.exits(1, &format!("{FAILING_UPDATE} --retry"));
     project.ok("pull web");
     project.node.ok(&["image", "prune", "-f"]);
-    let labels = project.node.api("/services/app_web")["Spec"]["Labels"].take();
-    project.node.ok(&["image", "inspect", labels["skep.update.previous-image"].as_str().unwrap()]);
+    let change = project.node.api("/skep/rollout?name=app")["Changes"][0].take();
+    project.node.ok(&["image", "inspect", change["PreviousImage"].as_str().unwrap()]);
     drop(registry);
     project.node.ok(&["image", "prune", "-af"]);
     assert_reports(&project, 1, "update --rollback --wait-timeout 20", "no node has");
@@ -233,25 +241,25 @@ fn an_interrupted_update_marks_no_digest() {
     release(&project, "web", 1, "");
     project.ok("up -d");
     release(&project, "web", 2, "");
-    for (signal, code, expected) in [(Signal::SIGINT, Some(130), "1"), (Signal::SIGKILL, None, "2")]
-    {
-        let mut child = spawn_update(&project);
-        assert_reports(&project, 1, "update --rollback", "is running");
-        kill(Pid::from_raw(child.id().cast_signed()), signal).unwrap();
-        assert_eq!(child.wait().unwrap().code(), code);
-        assert_eq!(version(&project, "web"), expected);
-    }
+    let mut child = spawn_update(&project);
+    assert_reports(&project, 1, "update --rollback", "is running");
+    signal(&child, Signal::SIGINT);
+    assert_eq!((child.wait().unwrap().code(), &*version(&project, "web")), (Some(130), "1"));
     assert_up_changes_nothing(&project, "up -d");
-    let check = || project.node.skep(&["check", "--cluster", "--strict"]).out;
-    assert!(check().contains("app_web: update unfinished"), "{}", check());
+    let mut child = spawn_update(&project);
+    assert_reports(&project, 0, "down", "Ending the running update");
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    let removed = project.node.api("/skep/removed-services?project=app")[0].take();
+    let image = removed["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap();
+    let format = "--format={{index .Config.Env 1}}";
+    assert_eq!(project.node.ok(&["image", "inspect", format, image]), "V=1");
+    project.ok("up -d");
     project.ok(UPDATE);
     assert_eq!(version(&project, "web"), "2");
-    assert_reports(&project, 0, UPDATE, "Nothing to update");
-    assert!(!check().contains("unfinished"), "{}", check());
 }
 
 #[test]
-fn an_update_that_died_before_its_new_image_ran_is_repaired_by_the_next() {
+fn the_leader_finishes_an_update_whose_command_has_died() {
     let (cluster, _registry) = start(1);
     let project = project(&cluster, "\n  db: {image: ~/db, volumes: ['./data:/data']}");
     let script = "echo start$V >>/data/log; \
@@ -264,14 +272,15 @@ fn an_update_that_died_before_its_new_image_ran_is_repaired_by_the_next() {
     let line = format!("{UPDATE} --restore-data");
     let mut child = project.command(&line).stderr(Stdio::null()).spawn().unwrap();
     project.node.wait("the stop", || project.path("data/stopping").exists().then_some(()));
-    let check = || project.node.skep(&["check", "--cluster", "--strict"]).out;
-    assert!(!check().contains("unfinished"), "{}", check());
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(check().contains("app_db: update unfinished"), "{}", check());
+    let check = project.node.skep(&["check", "--cluster", "--strict"]).out;
+    assert!(!check.contains("unfinished"), "{check}");
     fs::write(project.path("data/go"), "").unwrap();
-    assert_reports(&project, 0, &line, "was interrupted");
-    assert_eq!(log(&project), "start1 start1 start2");
+    let is_completed = || project.node.api("/skep/rollout?name=app")["Phase"] == "completed";
+    project.node.wait("the end", || is_completed().then_some(()));
+    assert_eq!(log(&project), "start1 start2");
+    assert_reports(&project, 0, &line, "Nothing to update");
 }
 
 #[test]
@@ -321,15 +330,11 @@ fn an_outage_that_has_ended_marks_no_digest() {
     project.ok("up -d");
     release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
     let child = spawn_update(&project);
-    // The whole outage falls between two polls of the update.
-    let update = Pid::from_raw(child.id().try_into().unwrap());
-    kill(update, Signal::SIGSTOP).unwrap();
     for (link, state) in [("down", "down"), ("up", "ready")] {
         cluster.set_link(1, link);
         cluster.wait_state(0, 1, state);
     }
     project.node.wait_running("app_db", 1);
-    kill(update, Signal::SIGCONT).unwrap();
     project.ok("exec web touch /crash");
     let output = CommandOutput::from_output(child.wait_with_output().unwrap());
     assert!(output.code == 1 && output.err.contains("does not count as failed"), "{output:?}");
@@ -378,7 +383,7 @@ fn images_that_never_become_ready_are_rolled_back() {
         push(&project, "web", &config);
         let errors = assert_reports(&project, 1, &format!("{UPDATE} --wait-timeout 15"), cause);
         assert!(errors.contains("have their previous images"), "{errors}");
-        assert_reports(&project, 0, UPDATE, "has failed before");
+        assert_reports(&project, 1, UPDATE, "has failed before");
     }
 }
 
@@ -391,6 +396,8 @@ fn an_image_that_moves_its_volume_is_refused() {
     project.ok("exec db touch /old/row");
     push(&project, "db", &json!({"Cmd": ["sleep", "999"], "Volumes": {"/new": {}}}));
     assert_reports(&project, 1, UPDATE, "'skep compose up -d --pull always db'");
+    assert_reports(&project, 1, "up -d --pull always db", "'skep service rm app_db'");
+    project.node.ok(&["service", "rm", "app_db"]);
     project.ok("up -d --pull always db");
     push(&project, "db", &json!({"Cmd": ["sleep", "998"], "Volumes": {"/new": {}}}));
     assert!(project.ok(UPDATE).starts_with("Updated service app_db"));
@@ -433,7 +440,21 @@ fn a_rollback_policy_does_not_downgrade_a_service_with_data() {
         "paused"
     );
     choose(&project, &assert_reports(&project, 1, UPDATE, "is unfinished"), "--rollback");
-    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_reports(&project, 1, UPDATE, "has failed before");
+}
+
+#[test]
+fn a_second_rollback_starts_the_previous_image_again() {
+    let (cluster, _registry) = start(0);
+    let project = project(&cluster, "\n  web: {image: ~/web, volumes: ['./data:/data']}");
+    release(&project, "web", 1, "test ! -e /data/migrated || exit 3");
+    project.ok("up -d");
+    release(&project, "web", 2, "touch /data/migrated; exit 3");
+    assert_reports(&project, 1, FAILING_UPDATE, "The new images stay");
+    assert_reports(&project, 1, "update --rollback", "the rollback has failed");
+    fs::remove_file(project.path("data/migrated")).unwrap();
+    project.ok("update --rollback --monitor 1 --wait-timeout 30");
+    assert_eq!(version(&project, "web"), "1");
 }
 
 #[test]
@@ -445,10 +466,10 @@ fn an_update_outlasts_its_terminal() {
     release(&project, "web", 2, "until test -e /crash; do sleep 0.1; done; sleep 1; exit 3");
     let mut child = spawn_update(&project);
     drop(child.stderr.take());
-    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGHUP).unwrap();
+    signal(&child, Signal::SIGHUP);
     project.ok("exec web touch /crash");
     assert_eq!(child.wait().unwrap().code(), Some(1));
-    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_reports(&project, 1, UPDATE, "has failed before");
 }
 
 #[test]
@@ -466,7 +487,7 @@ fn the_images_of_one_release_move_together() {
     release(&project, "shop/queue", 2, "");
     let errors = assert_reports(&project, 1, &format!("{UPDATE} --wait-timeout 60"), "/missing");
     assert!(!errors.contains("not ready after"), "{errors}");
-    assert_reports(&project, 0, UPDATE, "app_queue: the new image of app_web has failed");
+    assert_reports(&project, 1, UPDATE, "app_queue: the new image of app_web has failed");
     release(&project, "shop/web", 2, "");
     project.ok(UPDATE);
     assert_eq!(["web", "queue"].map(|name| version(&project, name)), ["2"; 2]);

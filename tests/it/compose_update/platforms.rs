@@ -73,7 +73,7 @@ fn only_the_manifest_of_the_services_nodes_is_outdated_or_has_failed() {
     push_index(&project, &[(NATIVE, "bad"), ("s390x", "2")]);
     assert_reports(&project, 1, FAILING_UPDATE, "have their previous images");
     push_index(&project, &[(NATIVE, "bad"), ("s390x", "3")]);
-    assert_reports(&project, 0, UPDATE, "has failed before");
+    assert_reports(&project, 1, UPDATE, "has failed before");
     assert_reports(&project, 0, "up -d --pull always", "the newer one has failed");
     assert_eq!(version(&project, "web"), "1");
 }

@@ -16,19 +16,19 @@ use crate::cluster::Cluster;
 use crate::compose::requests::requests_of;
 use crate::node::{CommandOutput, Node, SKEP, run_checked};
 
-const QUICK: &str = "--monitor 1";
+pub(super) const QUICK: &str = "--monitor 1";
 
 /// For a revision that must fail. The long period makes that independent of the machine's speed.
-const PATIENT: &str = "--monitor 60";
+pub(super) const PATIENT: &str = "--monitor 60";
 
-const RESTORING: &str = "--restore-data";
+pub(super) const RESTORING: &str = "--restore-data";
 
 /// The folder of one revision of the project `shop`.
-struct Folder(PathBuf);
+pub(super) struct Folder(pub PathBuf);
 
 impl Folder {
     /// In `services`, `*app` runs the image `app`. The config and the secret have the number.
-    fn new(node: &Node, number: u32, services: &str) -> Self {
+    pub(super) fn new(node: &Node, number: u32, services: &str) -> Self {
         let path = node.dir.join(format!("revision-{number}"));
         fs::create_dir_all(path.join("images")).unwrap();
         let file = format!(
@@ -58,7 +58,12 @@ x-skep: {{revision: {number}}}
         self
     }
 
-    fn command(&self, node: &Node, flags: &[&str]) -> Command {
+    pub(super) fn edit(&self, old: &str, new: &str) {
+        let path = self.0.join("compose.yaml");
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace(old, new)).unwrap();
+    }
+
+    pub(super) fn command(&self, node: &Node, flags: &[&str]) -> Command {
         let mut command = node.command(SKEP);
         command.args(["compose", "update", "--from"]).arg(&self.0).stdin(Stdio::null());
         command.args(flags.iter().flat_map(|flag| flag.split(' ')));
@@ -66,7 +71,7 @@ x-skep: {{revision: {number}}}
     }
 
     #[track_caller]
-    fn apply(&self, node: &Node, flags: &[&str], code: i32, text: &str) -> String {
+    pub(super) fn apply(&self, node: &Node, flags: &[&str], code: i32, text: &str) -> String {
         let output = CommandOutput::from_output(self.command(node, flags).output().unwrap());
         let all = format!("{}{}", output.err, output.out);
         assert!(output.code == code && all.contains(text), "status {}: {all}", output.code);
@@ -74,7 +79,7 @@ x-skep: {{revision: {number}}}
     }
 }
 
-fn exec(node: &Node, service: &str, script: &str) -> String {
+pub(super) fn exec(node: &Node, service: &str, script: &str) -> String {
     let output = node.ok(&["compose", "-p", "shop", "exec", service, "sh", "-c", script]);
     output.replace('\n', " ")
 }
@@ -91,7 +96,7 @@ fn list(node: &Node, kind: &str) -> String {
     names.join(" ")
 }
 
-fn revision(node: &Node) -> String {
+pub(super) fn revision(node: &Node) -> String {
     node.ok(&["compose", "ls", "-a", "--format", "{{.Revision}}"])
 }
 
@@ -248,9 +253,7 @@ fn a_refused_revision_fails_the_check_and_keeps_its_number() {
     }
     let moved = Folder::new(&node, 2, WEB);
     let subnet = "networks: {default: {ipam: {config: [{subnet: 10.77.0.0/24}]}}}";
-    let path = moved.0.join("compose.yaml");
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("networks: {extra: }", subnet))
-        .unwrap();
+    moved.edit("networks: {extra: }", subnet);
     moved.apply(&node, &[QUICK], 1, "a new name");
     assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1 (2 refused)".to_owned(), task));
     assert!(check().contains("project shop: revision 2 was refused"), "{}", check());
@@ -267,7 +270,7 @@ fn a_damaged_folder_changes_nothing() {
     first.apply(&node, &[QUICK], 0, "runs revision 1");
     let task = task_id(&node, "shop_web");
     let next = Folder::new(&node, 2, WEB).with_image(&node, 2);
-    // Returns the listed revision, and then ends the alarm.
+    // Returns the listed revision. Only a folder whose files load shows its project.
     let with_content = |name: &str, change: &dyn Fn(&[u8]) -> Vec<u8>, text: &str| {
         let (path, whole) = (next.0.join(name), fs::read(next.0.join(name)).unwrap());
         fs::write(&path, change(&whole)).unwrap();
@@ -275,9 +278,9 @@ fn a_damaged_folder_changes_nothing() {
         assert!(!output.contains("is replaced by an empty string"), "{output}");
         fs::write(&path, whole).unwrap();
         first.apply(&node, &[QUICK], 0, "Nothing to do");
-        let listed = revision(&node);
-        first.apply(&node, &["--retry"], 0, "Nothing to do");
-        listed
+        let check = || node.skep(&["check", "--cluster", "--strict"]).out;
+        assert!(check().contains(next.0.to_str().unwrap()), "{text}: {}", check());
+        revision(&node)
     };
     let replace = |old: &'static str, new: &'static str| {
         move |file: &[u8]| String::from_utf8_lossy(file).replace(old, new).into_bytes()
@@ -288,18 +291,17 @@ fn a_damaged_folder_changes_nothing() {
     assert_eq!(with_content("images/app.tar", &cut, "cannot load"), refused);
     assert_eq!(with_content("images/app.tar", &flip, "cannot load"), refused);
     let latin_1 = |file: &[u8]| [file, b"\n# M\xfcnchen\n"].concat();
-    assert_eq!(with_content("compose.yaml", &latin_1, "save it as UTF-8"), refused);
+    assert_eq!(with_content("compose.yaml", &latin_1, "save it as UTF-8"), "1");
     for (old, new, text, listed) in [
-        ("x-skep: {revision: 2}", "", "has no revision", "1 (1 refused)"),
-        ("revision: 2", "revison: 2", "revison", "1 (1 refused)"),
-        ("revision: 2", "revision: 2.1", "a whole number", "1 (1 refused)"),
+        ("x-skep: {revision: 2}", "", "has no revision", "1"),
+        ("revision: 2", "revison: 2", "revison", "1"),
+        ("revision: 2", "revision: 2.1", "a whole number", "1"),
         ("revision: 2", "revision: 1", "with other files", "1 (1 refused)"),
-        ("revision: 2}", "revision: 1}\n[", "compose.yaml", "1 (1 refused)"),
         ("revision: 2}", "revision: 0}", "a whole number", "1"),
-        ("name: shop", "", "has no project name", refused),
-        ("services:", "services: [", "compose.yaml", refused),
-        ("file: config", "file: absent", "absent", refused),
-        ("sleep 999", "sleep $TIME", "for the variable TIME", refused),
+        ("name: shop", "", "has no project name", "1"),
+        ("services:", "services: [", "compose.yaml", "1"),
+        ("file: config", "file: absent", "absent", "1"),
+        ("sleep 999", "sleep $TIME", "for the variable TIME", "1"),
     ] {
         assert_eq!(with_content("compose.yaml", &replace(old, new), text), listed, "{new}");
     }
@@ -308,9 +310,10 @@ fn a_damaged_folder_changes_nothing() {
     let outdated = |_: &[u8]| b"c1 ".to_vec();
     assert_eq!(with_content("config", &outdated, "config has another checksum"), refused);
     assert_eq!(with_content("SHA256SUMS", &|_| Vec::new(), "is not listed"), refused);
-    assert_eq!((revision(&node), task_id(&node, "shop_web")), ("1".to_owned(), task));
+    assert_eq!(task_id(&node, "shop_web"), task);
     assert_eq!(node.ok(&["run", "--rm", "app", "sh", "-c", "echo $V"]), "1", "the tag");
     next.apply(&node, &[QUICK], 0, "runs revision 2");
+    assert_eq!(revision(&node), "2");
 }
 
 #[test]
@@ -343,53 +346,67 @@ fn a_change_without_a_new_number_fails_the_check() {
 }
 
 #[test]
-fn the_alarm_for_a_mistyped_name_ends_with_its_correction() {
+fn each_run_replaces_the_result_of_its_folder() {
     let node = Node::swarm();
     node.load_busybox("app:latest");
     let alarms = || {
         let report = node.skep(&["check", "--cluster", "--strict"]).out;
         Vec::from_iter(report.lines().filter(|it| it.contains("was refused")).map(str::to_owned))
     };
-    let with_name = |number, services, line: &str| {
-        let folder = Folder::new(&node, number, services);
-        let path = folder.0.join("compose.yaml");
-        fs::write(&path, fs::read_to_string(&path).unwrap().replace("name: shop", line)).unwrap();
-        folder
-    };
-    let blog = with_name(1, WEB, "name: blog");
-    blog.apply(&node, &[QUICK], 0, "runs revision 1");
-    let old = Folder::new(&node, 4, WEB);
-    Folder::new(&node, 5, WEB).apply(&node, &[QUICK], 0, "runs revision 5");
-    let absent = "\n  web: {<<: *app, image: absent, pull_policy: never}";
-    let apply_blog_from = |folder: &Folder| {
-        for name in ["compose.yaml", "config", "secret"] {
-            fs::copy(blog.0.join(name), folder.0.join(name)).unwrap();
-        }
-        folder.apply(&node, &[QUICK], 0, "Nothing to do");
-    };
-    for (line, project) in [("nme: shop", "shop"), ("name: shpo", "shpo")] {
-        let folder = with_name(6, absent, line);
-        folder.apply(&node, &[QUICK], 1, "");
-        let found = alarms();
-        let start = format!("project {project}: revision 6 was refused before any change, from ");
-        assert!(matches!(&found[..], [only] if only.contains(&start)), "{found:#?}");
-        // The folder turns out to be that of the other project.
-        apply_blog_from(&folder);
-        assert_eq!(alarms(), [""; 0]);
-    }
-    with_name(6, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
-    blog.apply(&node, &["--retry"], 0, "Nothing to do");
-    assert_eq!(alarms().len(), 1, "the retry was for another project");
-    with_name(7, absent, "name: shpo").apply(&node, &[QUICK], 1, "no node has the image");
+    let [old, current] = [1, 2].map(|number| Folder::new(&node, number, WEB));
+    current.apply(&node, &[QUICK], 0, "runs revision 2");
+    old.edit("name: shop", "nme: shop");
+    old.apply(&node, &[QUICK], 1, "nme");
+    current.edit("name: shop", "name: shpo");
+    current.apply(&node, &[QUICK], 1, "has deployed project shop, and would now start the new");
+    assert_eq!((alarms().len(), list(&node, "service")), (2, "web".to_owned()));
+    old.edit("nme: shop", "name: shop");
+    old.apply(&node, &[QUICK], 0, "Nothing to do");
+    assert!(matches!(&alarms()[..], [only] if only.contains("revision-2")), "{:?}", alarms());
+    current.apply(&node, &[QUICK, "--trust-folder"], 0, "Project shpo runs revision 2");
+    assert_eq!(alarms(), [""; 0]);
+
+    let removed = Folder::new(&node, 3, " [");
+    removed.apply(&node, &[QUICK], 1, "compose.yaml");
+    fs::remove_dir_all(&removed.0).unwrap();
+    assert!(alarms()[0].contains("--retry"), "{:?}", alarms());
     old.apply(&node, &["--retry"], 0, "Nothing to do");
     assert_eq!(alarms(), [""; 0]);
-    with_name(2, WEB, "nme: shop").apply(&node, &[QUICK], 1, "nme");
-    assert_eq!(alarms(), [""; 0], "the folder is an outdated one of shop");
+}
 
-    let shared = Folder::new(&node, 6, absent);
-    shared.apply(&node, &[QUICK], 1, "no node has the image");
-    apply_blog_from(&shared);
-    assert_eq!(alarms().len(), 1, "one path serves both projects");
+#[test]
+fn a_site_has_its_own_values_and_a_dry_run_changes_nothing() {
+    let node = Node::swarm();
+    node.load_busybox("app:latest");
+    let services = "\n  web: {<<: *app, environment: ['WORDS=$SHARED $SITE']}";
+    let [first, second] = [1, 2].map(|number| Folder::new(&node, number, services));
+    fs::write(first.0.join(".env"), "SHARED=one\nSITE=default").unwrap();
+    fs::write(second.0.join(".env"), "SHARED=two\nSITE=default").unwrap();
+    fs::write(node.dir.join("site.env"), "SITE=harbour").unwrap();
+    let run = |folder: &Folder, flags: &str| {
+        let line =
+            format!("compose --env-file site.env update --from {} {flags}", folder.0.display());
+        let output = run_in(&node, &node.dir, &line);
+        assert_eq!(output.code, 0, "{output:?}");
+        output.out
+    };
+    assert!(run(&first, "--dry-run").contains("Would apply revision 1"));
+    assert_eq!([list(&node, "service"), list(&node, "network")], ["", ""]);
+    run(&first, QUICK);
+    let preview = run(&second, "--dry-run");
+    assert!(preview.contains("Would apply revision 2") && preview.contains("web"), "{preview}");
+    assert_eq!([revision(&node), exec(&node, "web", "echo $WORDS")], ["1", "one harbour"]);
+    run(&second, QUICK);
+    assert_eq!(exec(&node, "web", "echo $WORDS"), "two harbour");
+    fs::write(node.dir.join("site.env"), "SITE=market").unwrap();
+    run(&second, "--dry-run");
+    run(&second, QUICK);
+    assert_eq!([revision(&node), exec(&node, "web", "echo $WORDS")], ["2", "two harbour"]);
+    assert!(
+        run_in(&node, &second.0, "compose --env-file config update --from .")
+            .err
+            .contains("outside")
+    );
 }
 
 #[test]
@@ -453,7 +470,6 @@ fn assert_runs(node: &Node, number: u32) {
     assert_eq!(state, format!("c{number} s{number} {number} row"));
     assert_eq!(list(node, "service"), format!("job side{number} web"));
     node.wait_running(&format!("shop_side{number}"), 1);
-    assert!(!node.api("/services").to_string().contains("skep.update.revision-step"));
 }
 
 #[test]
@@ -476,7 +492,11 @@ fn a_failure_on_data_is_restored_or_waits_for_a_newer_revision() {
     let commands = Vec::from_iter(last.lines().filter_map(|it| it.strip_prefix("  skep ")));
     let restore =
         commands.iter().find(|it| it.ends_with("--rollback --restore-data")).expect(&last);
-    node.ok(&Vec::from_iter(restore.split(' ').chain(QUICK.split(' '))));
+    let output = node.skep(&Vec::from_iter(restore.split(' ').chain(QUICK.split(' '))));
+    assert!(
+        output.code == 0 && output.err.contains("'skep volume restore shop_data --at"),
+        "{output:?}"
+    );
     assert_runs(node, 1);
 
     with_migration(node, 5, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
@@ -527,9 +547,7 @@ fn a_rollback_waits_neither_for_the_failed_service_nor_for_a_failed_job() {
     with_migration(node, 2, once).apply(node, &[QUICK, RESTORING], 0, "runs revision 2");
     with_migration(node, 3, "exit 1").apply(node, &[QUICK], 1, "is unfinished");
     let crashing = with_migration(node, 4, "exit 1");
-    let path = crashing.0.join("compose.yaml");
-    let side = "side4: *app\n  side2: {<<: *app, command: 'false'}";
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("side4: *app", side)).unwrap();
+    crashing.edit("side4: *app", "side4: *app\n  side2: {<<: *app, command: 'false'}");
     crashing.apply(node, &[PATIENT], 1, "is unfinished");
 
     let line = "compose -p shop update --rollback --restore-data --monitor 1 --wait-timeout 60";
@@ -597,50 +615,32 @@ impl DyingLink {
     }
 }
 
-/// Kills each attempt one stride later than the last. The next run has the first folder, as a fresh
+/// The command writes only until the leader has its plan. The next run has the first folder, as a fresh
 /// card would.
-fn kill_at_each_write(is_good: bool) {
+#[test]
+fn a_revision_whose_command_dies_at_any_write_ends_whole() {
     let cluster = Cluster::swarm(&["worker"]);
     let node = &cluster.nodes[0];
     let (first, link) = (start_with_standby(&cluster), DyingLink::new(node));
-    let stride = if std::env::var_os("SOAK").is_some() { 1 } else { 7 };
-    let (mut current, mut kills) = (1, 0);
-    for (write, number) in (stride..).step_by(stride).zip(2..) {
-        let rest = if is_good { "" } else { "echo lost >/data/rows; exit 1" };
-        let flags = [QUICK, RESTORING];
-        let is_killed =
-            link.kill_at(write, with_migration(node, number, rest).command(node, &flags), node);
+    let mut current = 1;
+    for (write, number) in (1..).zip(2..) {
+        let command = with_migration(node, number, "").command(node, &[QUICK, RESTORING]);
+        let is_killed = link.kill_at(write, command, node);
         first.apply(node, &[QUICK, RESTORING], 0, "Nothing to do");
         let summary = revision(node);
-        if is_good && summary == number.to_string() {
+        if summary != current.to_string() || !is_killed {
             current = number;
         }
-        assert!(
-            summary == current.to_string() || summary.starts_with("1 (") && !is_good,
-            "{summary}"
-        );
-        assert!(!summary.contains("unfinished") && (is_killed || is_good == (current == number)));
+        assert_eq!(summary, current.to_string());
         assert_runs(node, current);
         if !is_killed {
-            break;
+            return assert!(write > 3, "{write} writes");
         }
-        kills += 1;
     }
-    assert!(kills * stride >= 14, "{kills} kills");
 }
 
 #[test]
-fn a_good_revision_that_dies_at_any_write_ends_whole() {
-    kill_at_each_write(true);
-}
-
-#[test]
-fn a_bad_revision_that_dies_at_any_write_is_undone_with_its_data() {
-    kill_at_each_write(false);
-}
-
-#[test]
-fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
+fn all_managers_run_at_once_and_the_loss_of_one_stops_nothing() {
     let cluster = Cluster::swarm(&["manager", "manager"]);
     let nodes = &cluster.nodes;
     nodes[0].ok(&["node", "update", "--availability", "pause", &cluster.id(2)]);
@@ -653,8 +653,7 @@ fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
         let children = Vec::from_iter(nodes.iter().map(spawn));
         let ended = children.into_iter().map(|it| it.wait_with_output().unwrap());
         let outputs = Vec::from_iter(ended.map(CommandOutput::from_output));
-        let loads = outputs.iter().filter(|it| it.err.contains("Loading")).count();
-        assert!(loads == 1 && outputs.iter().all(|it| it.code == 0), "{outputs:?}");
+        assert!(outputs.iter().all(|it| it.code == 0), "{outputs:?}");
         assert_eq!(web(&nodes[0]), format!("c{number} s{number} v{number}"));
     }
 
@@ -664,18 +663,18 @@ fn all_managers_run_at_once_and_one_finishes_for_a_lost_node() {
         assert!(!folder.apply(node, &[QUICK], 0, "runs revision").contains("Pulling"));
     }
 
-    // The applying node is only cut off, and its command goes on when it returns.
+    // The submitting node is cut off, and its command reports the result when it returns.
     let last = Folder::new(&nodes[0], 6, WEB);
-    let mut command = last.command(&nodes[2], &["--monitor 20"]);
+    let mut command = last.command(&nodes[2], &["--monitor 5"]);
     let stale = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let config = ["compose", "-p", "shop", "exec", "web", "cat", "/config"];
     nodes[0].wait("revision 6", || nodes[0].skep(&config).out.contains("c6").then_some(()));
     cluster.set_link(2, "down");
     let second = Folder(nodes[0].dir.join("revision-2"));
-    second.apply(&nodes[0], &[QUICK], 0, "Rolling back revision 6");
+    second.apply(&nodes[0], &[QUICK], 0, "revision 2 is older than 6");
     cluster.set_link(2, "up");
-    assert_eq!(stale.wait_with_output().unwrap().status.code(), Some(1));
-    assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c5 s5 v2".to_owned(), "5".to_owned()));
+    assert_eq!(stale.wait_with_output().unwrap().status.code(), Some(0));
+    assert_eq!((web(&nodes[0]), revision(&nodes[0])), ("c6 s6 v2".to_owned(), "6".to_owned()));
 }
 
 #[test]
@@ -731,7 +730,7 @@ fn a_plain_update_takes_a_newer_loaded_image_if_asked() {
         (4, "--monitor 1", 0, "5", "--loaded takes a newer one"),
         (4, "--loaded --monitor 1", 0, "4", "Updating service shop_web"),
         (3, "--loaded --monitor 60", 1, "4", "have their previous images"),
-        (3, "--loaded --monitor 60", 0, "4", "has failed before"),
+        (3, "--loaded --monitor 60", 1, "4", "has failed before"),
         (6, "--loaded --monitor 1", 0, "4", "is not a newer one"),
     ] {
         let result = update(version, flags);

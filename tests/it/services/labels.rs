@@ -48,8 +48,7 @@ fn an_update_by_docker_keeps_what_a_deploy_has_recorded() {
     let task = node.wait_running("app_db", 1)[0]["ID"].clone();
     let before = node.api("/services/app_db")["Spec"].clone();
     let labels = before["Labels"].as_object().unwrap();
-    let is_known = |key: &str| key.starts_with("com.docker.") || key.starts_with("skep.update.");
-    assert!(labels.keys().all(|key| is_known(key)), "{labels:?}");
+    assert!(labels.keys().all(|key| key.starts_with("com.docker.")), "{labels:?}");
     assert_eq!(before["Deployment"]["Data"]["Binds"], json!([node.dir.join("data")]));
 
     Docker::on(node).ok(&["service", "update", "-d", "--label-add", "team=a", "app_db"]);

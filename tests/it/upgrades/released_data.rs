@@ -310,8 +310,16 @@ fn an_applied_revision_of_0_10_stays_current() {
 fn an_unfinished_revision_of_0_10_rolls_back() {
     with_data_root(DATA_ROOT_0_10, |node| {
         node.wait("the service web", || node.get("127.0.0.1:8080"));
-        let projects = node.ok(&["compose", "ls", "--all"]);
-        assert!(projects.contains("1 (2 unfinished)"), "{projects}");
+        let assert_unfinished = || {
+            let projects = node.ok(&["compose", "ls", "--all"]);
+            assert!(projects.contains("1 (2 unfinished)"), "{projects}");
+        };
+        assert_unfinished();
+        let refusal = node.fails(&["compose", "-p", "till", "update", "--rollback"]).err;
+        assert!(refusal.contains("skep upgrade --finalize"), "{refusal}");
+        node.ok(&["upgrade", "--finalize"]);
+        assert_unfinished();
+        assert!(!node.api("/services").to_string().contains("skep.update."));
         compose_in(&node, "/srv/project", "-p till update --rollback --monitor 1");
         assert_revision_runs(&node, "till", 8088, 1);
     });
@@ -518,6 +526,7 @@ fn an_unfinished_update_of_0_8_rolls_back_without_its_registry() {
         assert!(error.contains("shop_app is unfinished"), "{error}");
         assert_eq!(node.get("127.0.0.1:8084"), None, "the new image serves nothing");
 
+        node.ok(&["upgrade", "--finalize"]);
         node.ok(&shop("update --rollback --monitor 1"));
         let page = node.wait("the previous image", || node.get("127.0.0.1:8084"));
         assert_eq!(page, "orders of 0.8.0\n");

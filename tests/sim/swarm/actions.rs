@@ -24,10 +24,13 @@ impl World {
         if matches!(action, Action::Stop) {
             self.invariant_a_short_outage_stops_no_task(machine, task);
         }
+        if let Action::SetGate(gate) | Action::Start { gate: Some(gate), .. } = action {
+            self.invariant_only_a_committed_step_takes_effect(machine, task, gate);
+        }
         let faults = self.faults_enabled;
         let it = &self.machines[machine];
         let mono = it.clock.now(self.now).mono;
-        let late = matches!(action, Action::Start { deadline: Some(by) } if mono >= *by);
+        let late = matches!(action, Action::Start { deadline: Some(by), .. } if mono >= *by);
         let refused = matches!(action, Action::Start { .. }) && !it.runtime.may_start(task, mono);
         let rng = faults.then(|| self.random.generator(Stream::Runtime(machine)));
         let (outcome, behavior) = if late {
@@ -95,6 +98,7 @@ impl World {
             (
                 Action::Start { .. }
                 | Action::CheckConnections { .. }
+                | Action::SetGate(_)
                 | Action::Stop
                 | Action::Prepare(_)
                 | Action::Clean

@@ -25,15 +25,18 @@ const PROJECT_FOLDER: &str = "/project/";
 /// The planner has refused a deploy.
 pub(super) struct Refused;
 
+/// Makes a service part of the Compose project `stack`.
+pub(super) fn mark_stack(spec: &mut ServiceSpec) {
+    mark_compose(spec);
+    spec.labels.clone_from(&spec.task.container.labels);
+    label::STACK.set(&mut spec.labels, "stack");
+}
+
 impl World {
     /// Returns the first command of a deploy, or `None` without a leader. The others follow it
     /// until one is refused.
     pub(super) fn up(&mut self, mut specs: Vec<ServiceSpec>) -> Result<Option<Command>, Refused> {
-        for spec in &mut specs {
-            mark_compose(spec);
-            spec.labels.clone_from(&spec.task.container.labels);
-            label::STACK.set(&mut spec.labels, "stack");
-        }
+        specs.iter_mut().for_each(mark_stack);
         let Some(plan) = self.plan_deploy(&specs) else { return Ok(None) };
         trace!(self.now, "the user deploys {plan:?}");
         if plan.services.iter().any(|service| !service.errors.is_empty()) {

@@ -74,12 +74,10 @@ impl World {
             }
             Event::StandbyCall(call) => self.continue_standby_call(call),
             Event::StandbyTick => self.standby_tick(),
+            Event::RolloutTick => self.rollout_tick(),
+            Event::RolloutFault => self.disturb_rollout(),
             Event::AccidentTick => self.accident_tick(),
-            Event::Restart(machine) => {
-                if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
-                    self.start_machine(machine);
-                }
-            }
+            Event::Restart(machine) => self.restart_machine(machine),
             Event::Fault(fault) => self.inject_fault(fault),
             Event::Heal(number) => {
                 self.net.heal(number);
@@ -93,6 +91,12 @@ impl World {
             Event::RestoreDiskSpeed(machine) => self.machines[machine].disk.fsync = self.fsync,
         }
         self.invariant_one_container_runs_in_a_slot();
+    }
+
+    fn restart_machine(&mut self, machine: usize) {
+        if !self.machines[machine].is_up() && !self.must_stay_down(machine) {
+            self.start_machine(machine);
+        }
     }
 
     /// When a paused machine resumes, if the event belongs to one of its containers.

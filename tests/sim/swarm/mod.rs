@@ -31,6 +31,7 @@ mod quorum_loss;
 pub(crate) mod races;
 mod rebalance;
 mod reference;
+pub(crate) mod rollouts;
 mod rotation;
 mod running;
 mod runtime;
@@ -191,6 +192,8 @@ pub(super) enum Event {
     MoveOperation(usize, u64, Box<volume_moves::io::Operation>),
     StandbyCall(Box<standbys::operations::Call>),
     StandbyTick,
+    RolloutTick,
+    RolloutFault,
     FreeDiskSpace(usize),
     RestoreDiskSpeed(usize),
 }
@@ -234,6 +237,7 @@ pub(crate) struct World {
     volume_data: volumes::VolumeData,
     moves: moves::Moves,
     standbys: standbys::Standbys,
+    rollouts: rollouts::Rollouts,
     /// Numbers the copies of volumes, their writes and the definitions of services.
     last_serial: u64,
     data_history: data_history::DataHistory,
@@ -258,6 +262,8 @@ struct Scenario {
     moves: bool,
     /// Volumes have standby copies.
     standbys: bool,
+    /// With `standbys`: the user sends revisions of a project, while its clients write.
+    rollouts: bool,
     /// Services share a network, and a job has a schedule.
     groups: bool,
     /// Services have secrets, configs and registry credentials.
@@ -450,6 +456,7 @@ impl World {
             volume_data: volumes::VolumeData::default(),
             moves: moves::Moves::default(),
             standbys: standbys::Standbys::default(),
+            rollouts: rollouts::Rollouts::default(),
             last_serial: 0,
             data_history: data_history::DataHistory::default(),
             accidents: accidents::Accidents::default(),
@@ -495,6 +502,9 @@ impl World {
         if self.scenario.standbys {
             self.schedule(standbys::TICK, Event::StandbyTick);
         }
+        if self.scenario.rollouts {
+            self.schedule(rollouts::TICK, Event::RolloutTick);
+        }
         for client in 0..self.clients.len() {
             self.schedule(Span::from_millis(500), Event::Client(client, 0));
         }
@@ -506,6 +516,7 @@ impl World {
         let end = self.now + CONVERGENCE_TIMEOUT;
         self.run_until(end, |world| {
             world.is_converged()
+                && world.rollouts_have_ended()
                 && world.borrowers_have_stopped()
                 && world.old_binds_are_set_aside()
                 && world.certificates_match_roles()
@@ -513,6 +524,7 @@ impl World {
                 && world.managers_are_sealed()
                 && world.workers_have_no_log()
         });
+        assert!(self.rollouts_have_ended(), "liveness_rollouts_end: {}", self.describe());
         assert!(self.standbys_are_current(), "liveness_standbys_catch_up: {}", self.describe());
         assert!(self.is_converged(), "liveness_every_slot_runs: {}", self.describe());
         assert!(
@@ -605,6 +617,7 @@ impl World {
         self.invariant_raft_members_stay_managers();
         self.track_published_moves();
         self.track_standbys();
+        self.track_rollouts();
         self.track_releases();
         self.check_replacement(machine);
     }

@@ -51,6 +51,7 @@ const fn worker_fail_point(output: &wio::Output) -> &'static str {
         wio::Output::RunAction { action, .. } => action_fail_point(action),
         wio::Output::CancelPrepare { .. } => "cancel prepare",
         wio::Output::Probe { .. } => "probe",
+        wio::Output::RunHooks { .. } => "hooks",
         wio::Output::Routes { .. } => "routes",
         wio::Output::Report(_) => "report",
         wio::Output::Lease { .. } => "lease",
@@ -66,6 +67,7 @@ pub(super) const fn action_fail_point(action: &Action) -> &'static str {
         Action::Prepare(_) => "act prepare",
         Action::Start { .. } => "act start",
         Action::CheckConnections { .. } => "act check connections",
+        Action::SetGate(_) => "act set gate",
         Action::Stop => "act stop",
         Action::Kill => "act kill",
         Action::Clean => "act clean",
@@ -340,6 +342,7 @@ impl World {
             // Simulated tasks never wait for an image.
             wio::Output::CancelPrepare { .. } => {}
             wio::Output::Probe { task, probe } => self.start_probe(machine, task, &probe),
+            wio::Output::RunHooks { task, hooks } => self.run_hooks(machine, task, &hooks),
             wio::Output::Routes { generation, table, first_error: omitted } => {
                 assert_eq!(omitted, None);
                 let slow = self.faults_enabled && self.random.one_in(Stream::Proxy(machine), 20);

@@ -14,6 +14,7 @@ use skep_model::data_name::DataName;
 use skep_model::entry::Change;
 use skep_model::object::Stored;
 use skep_model::object::{Object, ObjectId};
+use skep_model::rollout::{self, Rollout};
 use skep_model::service::{Mode, PublishMode, Service, UpdateOrder};
 use skep_model::standby::{self, Standby};
 use skep_model::task::{Task, TaskState};
@@ -60,6 +61,8 @@ pub(crate) struct ReferenceState {
     pub forked_at: u64,
     /// The old and new versions of changed standbys, until their invariants take them.
     pub standby_changes: Vec<(Standby, Standby)>,
+    /// The new versions of changed rollouts, until their invariants take them.
+    pub rollout_changes: Vec<Rollout>,
     /// Change counter, used to skip repeated checks.
     pub change_count: u64,
 }
@@ -97,6 +100,12 @@ pub(super) fn format_entry(entry: &Entry) -> String {
         }
         Change::Put(Object::Resource(it)) if it.kind == standby::RESOURCE_KIND => {
             format!("{:?}", Standby::decode(&it.payload).unwrap())
+        }
+        Change::Put(Object::Resource(it)) if it.kind == rollout::RESOURCE_KIND => {
+            format!("{:?}", Rollout::decode(&it.payload).unwrap())
+        }
+        Change::Put(Object::Resource(it)) if it.kind == rollout::PLAN_RESOURCE_KIND => {
+            format!("{:?}", rollout::Plan::decode(&it.payload).unwrap().steps)
         }
         Change::Put(object) => format!("put {:?}", object.id()),
         Change::Remove(id) => format!("remove {id:?}"),
@@ -227,6 +236,9 @@ impl ReferenceState {
                     let new = Standby::decode(&it.payload).unwrap();
                     let old = before.standbys().into_iter().find(|old| old.id == new.id);
                     self.standby_changes.extend(old.map(|old| (old, new)));
+                }
+                Effect::Put(Stored::Resource(it)) if it.kind == rollout::RESOURCE_KIND => {
+                    self.rollout_changes.push(Rollout::decode(&it.payload).unwrap());
                 }
                 Effect::Put(_) | Effect::Remove(_) => {}
             }

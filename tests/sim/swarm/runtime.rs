@@ -13,6 +13,7 @@ use skep_logic::worker::io::{
 use skep_model::cluster::Fence;
 use skep_model::data_name::DataName;
 use skep_model::protocol::delivery::Contents;
+use skep_model::rollout::Gate;
 use skep_model::task::Task;
 use skep_model::volume_copy::Mismatch;
 
@@ -36,6 +37,8 @@ pub(crate) struct TaskDir {
     pub container: Container,
     /// The task's address is configured on the host, and its writable layer is mounted.
     pub network: bool,
+    /// The packet filter in that network.
+    pub gate: Gate,
     boot: u64,
 }
 
@@ -87,8 +90,13 @@ impl SimRuntime {
         }
         match action {
             Action::Prepare(prepare) => (self.prepare(id, prepare), None),
-            Action::Start { .. } => {
+            Action::SetGate(gate) => {
+                self.set_gate(id, gate);
+                (Outcome::GateSet, None)
+            }
+            Action::Start { gate, .. } => {
                 self.signalled.remove(&id);
+                gate.iter().for_each(|gate| self.set_gate(id, gate));
                 self.start(id)
             }
             Action::Stop | Action::Kill => {
@@ -119,6 +127,10 @@ impl SimRuntime {
                 (Outcome::Removed, None)
             }
         }
+    }
+
+    fn set_gate(&mut self, id: TaskId, gate: &Gate) {
+        self.task_dirs.get_mut(&id).expect("a task is prepared first").gate = gate.clone();
     }
 
     /// Overwrites a task's record. Does nothing if the task has no directory.
@@ -154,6 +166,7 @@ impl SimRuntime {
             record: record.clone(),
             container: Container::None,
             network: false,
+            gate: Gate::Open,
             boot,
         });
         let has_exited_by_itself =
@@ -174,6 +187,7 @@ impl SimRuntime {
         }
         dir.container = Container::Created;
         dir.network = true;
+        dir.gate = Gate::Open;
         dir.boot = boot;
         Outcome::Prepared { check }
     }

@@ -47,9 +47,14 @@ impl World {
         if is_held && matches!(outcome, Outcome::AwaitsData { .. }) {
             return self.count("tasks held after a restart");
         }
+        let has_data = !names.is_empty();
         names.into_iter().for_each(|name| self.use_volume(machine, task, name, outcome));
         if self.scenario.standbys && matches!(outcome, Outcome::Started { .. }) {
-            self.start_writer(machine, task);
+            if has_data {
+                self.start_writer(machine, task);
+            } else {
+                self.start_migration(machine, task);
+            }
         }
     }
 

@@ -65,6 +65,9 @@ impl World {
         if self.scenario.accidents {
             return self.data_command();
         }
+        if self.scenario.rollouts {
+            return self.rollout_command();
+        }
         if self.scenario.standbys {
             return self.standby_command();
         }
@@ -439,6 +442,9 @@ impl World {
             self.volume_data.released.insert(name.clone());
         }
         if let Some(command) = remedy.or_else(|| self.reunite_released_group()) {
+            return Some(command);
+        }
+        if let Some(command) = self.rollout_remedy() {
             return Some(command);
         }
         let inactive = |node: &&Arc<Node>| node.spec.availability != Availability::Active;

@@ -75,7 +75,13 @@ pub(super) fn evaluate(cluster: &Membership, nodes: &[CheckedNode]) -> Findings 
             (Failed, &it.stopped_by_backup),
         ] {
             if !problem.is_empty() {
-                let problem = problem.clone().prefixed(format!("project {}: ", it.name));
+                // A folder that does not load may never have shown its project.
+                let subject = if it.name.is_empty() {
+                    "revisions".to_owned()
+                } else {
+                    format!("project {}", it.name)
+                };
+                let problem = problem.clone().prefixed(format!("{subject}: "));
                 findings.add_named_reported("projects", verdict, &it.name, &problem);
             }
         }

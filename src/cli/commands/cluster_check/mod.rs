@@ -21,6 +21,7 @@ use skep_model::problem::Problem;
 use self::findings::Verdict;
 use self::problems::ClusterState;
 use crate::args::host::Check;
+use crate::backup_lock::is_held_by_backup;
 use crate::client::Client;
 use crate::client::nodes::{NodeClient, request_by_node};
 use crate::context::Context;
@@ -28,7 +29,6 @@ use crate::error::{CliError, plain};
 use crate::node_warnings::{self, labels};
 use crate::output::age::{now_micros, parse_micros};
 use crate::output::table::natural_cmp;
-use crate::update_lock::is_held_by_backup;
 
 /// Longer than the manager takes to report that it cannot connect to a node.
 const TIMEOUT_SECS: u64 = 8;

@@ -3,7 +3,8 @@
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
-use skep_model::problem::Problem;
+use skep_model::label;
+use skep_model::problem::{Problem, argument};
 
 use super::CheckedNode;
 use super::evaluate::Responder;
@@ -63,13 +64,19 @@ pub(super) fn of_state(
         let (name, health) = (&service.spec.name, health::service::rate(service, &tasks, now));
         if health.is_problem() && !findings.has_failed("services", name) {
             let text = format!("service {name}: {}", describe(&health));
+            // A forced update would only restart the image that the service has.
+            let has_failed_update =
+                service.has_unfinished_update || service.spec.deployment.failed_image.is_some();
+            let retry = match label::STACK.get(&service.spec.labels) {
+                Some(project) if has_failed_update => {
+                    format!("skep compose -p {} update --retry", argument(project))
+                }
+                _ => format!("skep service update --force {name}"),
+            };
             let remedy = Problem::default()
                 .mention("See", format!("skep service ps --no-trunc {name}"))
                 .mention(" and", format!("skep service logs {name}"))
-                .mention(
-                    ". Correct the cause, and then deploy it again or run",
-                    format!("skep service update --force {name}"),
-                )
+                .mention(". Correct the cause, and then deploy it again or run", retry)
                 .advise(".");
             findings.add_named("services", Verdict::Problem, name, &text, remedy);
         }

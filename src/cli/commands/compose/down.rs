@@ -77,7 +77,7 @@ fn remove(
     let objects = list_removals(&ctx.client, &project.name)?;
     objects.iter().filter(|it| it.kind != "service").try_for_each(|it| it.apply_if_unused(ctx))?;
     if removed.len() == project.services.len() {
-        revision::forget_refusal(&ctx.client, &project.name)?;
+        revision::forget_refusals(&ctx.client, &project.name)?;
     }
     if args.volumes {
         volumes::remove(ctx, project, removed, false)?;

@@ -266,9 +266,9 @@ fn revision_of(project: &str, client: &Client) -> Result<String, CliError> {
     if client.has_local_view() {
         return Ok(String::new());
     }
-    match ProjectClient::new(client, project, &[]).revisions() {
+    match ProjectClient::new(client, project, &[]).state() {
         Err(CliError::Daemon { status: 403, .. }) => Ok(String::new()),
-        result => Ok(result?.summary()),
+        result => Ok(result?.revision_summary),
     }
 }
 

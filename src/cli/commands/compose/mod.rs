@@ -215,6 +215,9 @@ fn dispatch(
         ComposeCommand::Cp(args) => container::cp(&args, files, ctx),
         ComposeCommand::Down(args) => {
             let mut project = find(files.clone(), &args.services)?;
+            if !args.dry_run && update::abort(&project.name, progress)? {
+                project = find(files.clone(), &args.services)?;
+            }
             if args.volumes {
                 project.read_external_volumes(&files)?;
             }

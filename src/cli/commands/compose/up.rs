@@ -126,7 +126,7 @@ fn check_record(
     let record = ProjectClient::new(&ctx.client, project, &[]);
     if !args.trust_folder {
         let state = record.state()?;
-        revision::check_deploy(project, wanted, &state.revisions.clone().unwrap_or_default())?;
+        revision::check_deploy(project, wanted, &state)?;
         project_files::check_folder(project, files, &state, ", or add --trust-folder", ctx)?;
         return Ok(Some(state));
     }

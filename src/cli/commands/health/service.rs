@@ -11,7 +11,6 @@ use super::{Health, Level, MINUTE, crash_loop, is_within, sentences, time_until}
 use crate::deploy::wait::snapshot::is_periodic;
 use crate::output::age;
 use crate::tasks::rollback_cause;
-use crate::update_lock;
 
 /// How long a failed task marks its service, even if its replacement runs.
 const RECENT_FAILURE: i64 = MINUTE;
@@ -45,16 +44,15 @@ pub(crate) fn rate(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Heal
 
 /// Rates a service that `compose update` has left unfinished, or just rolled back.
 fn rate_compose_update(service: &Service, tasks: &[RatedTask<'_>], now: i64) -> Option<Health> {
-    let (labels, update) = (&service.spec.labels, service.spec.update_labels());
-    let project = label::STACK.get(labels)?;
-    if update.is_unfinished() && !update_lock::is_held(project) {
+    let project = label::STACK.get(&service.spec.labels)?;
+    if service.has_unfinished_update {
         let reason = format!("'skep compose -p {project} update' repairs it or lists the choices");
         return Some(Health::new(Level::Warn, "Update unfinished", &reason));
     }
-    let image = update.failed_image?;
+    let image = &service.spec.deployment.failed_image.as_ref()?.image;
     let failed = tasks.iter().find(|RatedTask { task, is_current, .. }| {
         !is_current
-            && task.spec.container_spec.iter().any(|container| container.image == image)
+            && task.spec.container_spec.iter().any(|container| container.image == *image)
             && is_within(RECENT_ROLLBACK, &task.status.timestamp, now)
     });
     failed.map(|_| Health::new(Level::Warn, "Update failed", &format!("{image} did not work")))

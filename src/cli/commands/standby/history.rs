@@ -217,12 +217,21 @@ pub(in crate::commands) fn restore(args: &Restore, ctx: &mut Context) -> Result<
     if !error.is_empty() {
         return Err(plain(error.prefixed("the restore failed: ")));
     }
-    let points = Points::fetch(&ctx.client, &name, node).map(|it| it.all).unwrap_or_default();
-    if let Some(point) = points.iter().rfind(|it| it.reason == Reason::Restore.as_str()) {
-        ctx.print_error(&format!("To undo this, restore again with --at {}", local_time(point)))?;
+    if let Some(time) = undo_time(&ctx.client, &name, node) {
+        ctx.print_error(&format!("To undo this, restore again with --at {time}"))?;
     }
     services::wait_for_start(&standby, &standby.holder_id, ctx)?;
     ctx.print_note(&Problem::new(name.as_str()).about(&name))
+}
+
+/// The time of the point that the last restore has created of the data that it replaced.
+pub(in crate::commands) fn undo_time(
+    client: &Client,
+    name: &DataName,
+    node: Option<&str>,
+) -> Option<String> {
+    let points = Points::fetch(client, name, node).ok()?.all;
+    points.iter().rfind(|point| point.reason == Reason::Restore.as_str()).map(local_time)
 }
 
 fn copy_into_new_volume(

@@ -31,6 +31,7 @@ use super::plan::services::ServicePlan;
 use super::revision;
 use super::spec::{container, image_of, row_name, stack_of};
 use super::wait::wait_until_stopped;
+use crate::client::Client;
 use crate::context::Context;
 use crate::error::{CliError, report};
 use crate::images::move_tags;
@@ -38,7 +39,7 @@ use crate::json_progress::{Action, Resource};
 use crate::live_view::Mark;
 use crate::message::{own_name, with_own_names};
 
-pub(super) fn apply(
+pub(crate) fn apply(
     ctx: &mut Context,
     mut plan: Plan,
     options: &DeployOptions,
@@ -152,6 +153,12 @@ pub(crate) fn claim_binds(ctx: &Context, plan: &Plan) -> Result<(), CliError> {
         claimed.map_err(failed_to("claim", "bind source", claim.path.as_str()))?;
     }
     Ok(())
+}
+
+/// Whether [`complete`] would change more than the leader does at the end of a rollout.
+pub(crate) fn needs_completion(plan: &Plan, client: &Client) -> Result<bool, CliError> {
+    let relabels = !plan.secrets.relabel.is_empty() || !plan.configs.relabel.is_empty();
+    Ok(relabels || standbys::may_change(plan, client)?)
 }
 
 /// Writes what a revision cannot undo, once its services work.

@@ -188,13 +188,21 @@ pub(crate) fn warn_of_omitted_files(
 
 /// Replaces the stored files. A failure is only a warning, because the services do not need them.
 pub(crate) fn store(name: &str, project: &ProjectFiles, ctx: &mut Context) -> Result<(), CliError> {
-    let mut project = project.clone();
-    project.omit_largest_files();
-    warn_of_omitted_files(&project, "keep one on another machine", ctx)?;
+    let project = within_limit(project, ctx)?;
     match ctx.client.post(&path(name), &project) {
         Err(error) => ctx.print_error(&format!(
             "WARNING: cannot update the managers' copy of the project's files: {error}"
         )),
         Ok(_) => Ok(()),
     }
+}
+
+/// The files that the managers can keep. Warns of the others.
+pub(crate) fn within_limit(
+    project: &ProjectFiles,
+    ctx: &mut Context,
+) -> Result<ProjectFiles, CliError> {
+    let mut project = project.clone();
+    project.omit_largest_files();
+    warn_of_omitted_files(&project, "keep one on another machine", ctx).map(|()| project)
 }

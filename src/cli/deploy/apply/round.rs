@@ -5,21 +5,17 @@ use std::time::{Duration, Instant};
 use skep_model::data_name::DataName;
 use skep_model::engine::standby::Standby;
 use skep_model::engine::state::StandbyState;
-use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::problem::Problem;
-use skep_model::update_labels::{PLAIN_ROUND_SUFFIX, UpdateLabels};
 
-use super::failed_to;
 use super::rollout::Observer;
 use crate::client::project::ProjectClient;
-use crate::client::{Client, services, standbys};
+use crate::client::{Client, standbys};
 use crate::context::Context;
 use crate::deploy::plan::Plan;
 use crate::deploy::plan::services::ServicePlan;
-use crate::error::{CliError, plain};
-use crate::output::age::now_micros;
+use crate::error::{CliError, report};
 
-/// Longer than the leader tries to create a restore point.
+/// A deploy waits this long for its round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(150);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -57,7 +53,7 @@ pub(super) fn update_standbys(
         if standby.can_copy {
             ctx.print_note(&describe("Updating the standby of ", standby))?;
             let mut is_observed = true;
-            let is_copied = run(&client, standby, PLAIN_ROUND_SUFFIX, &mut || {
+            let is_copied = run(&client, standby, &mut || {
                 std::thread::sleep(POLL_INTERVAL);
                 is_observed = observer(ctx)?;
                 Ok(is_observed)
@@ -75,68 +71,35 @@ pub(super) fn update_standbys(
 }
 
 /// The standby's data, after a `prefix`.
-pub(crate) fn describe(prefix: &str, standby: &Standby) -> Problem {
+fn describe(prefix: &str, standby: &Standby) -> Problem {
     let data = Problem::new(DataName::join(&standby.data, ", ")).about_all(&standby.data);
     data.single_line().prefixed(prefix)
 }
 
-pub(crate) fn error(prefix: &str, standby: &Standby) -> CliError {
-    plain(describe(prefix, standby).run("see", "skep volume standby ls"))
-}
-
-/// Returns whether a round has copied all writes up to this call. `suffix` ends the request's value.
-/// `pause` waits between two polls, and returns whether to continue.
-pub(crate) fn run(
+/// Returns whether a round has copied all writes up to this call. `pause` waits between two polls, and
+/// returns whether to continue.
+fn run(
     client: &Client,
     standby: &Standby,
-    suffix: &str,
     pause: &mut dyn FnMut() -> Result<bool, CliError>,
 ) -> Result<bool, CliError> {
-    let ClusterVolumeList { volumes, binds, .. } = client.get("/skep/volumes")?;
-    let copies =
-        volumes.iter().chain(&binds).filter(|copy| copy.claimed && standby.covers(&copy.name));
-    let (request, start) = (format!("{}{suffix}", now_micros()), Instant::now());
-    for service in copies.flat_map(|copy| &copy.services) {
-        if set_request(client, service, Some(&request))? {
-            let is_copied = wait(client, &standby.id, &request, start, pause);
-            set_request(client, service, None)?;
-            return is_copied;
-        }
-    }
-    Ok(false)
-}
-
-/// Returns false if the service is gone, or if it is held, which any write would end.
-fn set_request(client: &Client, name: &str, request: Option<&str>) -> Result<bool, CliError> {
-    let mut is_set = false;
-    let written = services::edit(client, name, &mut |service| {
-        is_set = !service.is_held();
-        let labels = &mut service.spec.labels;
-        UpdateLabels::edit(labels, |it| it.point_request = request.map(str::to_owned));
-        Ok(is_set)
-    });
-    match written {
-        Ok(()) => Ok(is_set),
-        Err(error) if error.is_not_found() => Ok(false),
-        Err(error) => Err(failed_to("update", "service", name)(error)),
-    }
-}
-
-fn wait(
-    client: &Client,
-    id: &str,
-    request: &str,
-    start: Instant,
-    pause: &mut dyn FnMut() -> Result<bool, CliError>,
-) -> Result<bool, CliError> {
+    let request: u64 =
+        match client.post_json(&format!("/skep/standby-round?id={}", standby.id), &()) {
+            // The standby is gone, or the upgrade from release 0.10.0 is not finalized.
+            Err(error @ CliError::Daemon { .. }) => {
+                report(Err(error));
+                return Ok(false);
+            }
+            result => result?,
+        };
+    let start = Instant::now();
     while start.elapsed() < ROUND_TIMEOUT {
-        let Some(standby) = standbys::fetch(client)?.into_iter().find(|it| it.id == id) else {
+        let mut all = standbys::fetch(client)?.into_iter();
+        let Some(current) = all.find(|it| it.id == standby.id && it.step == standby.step) else {
             break;
         };
-        // The leader also ends a request by giving up.
-        if standby.point_requests.contains(request) {
-            let elapsed = start.elapsed().as_nanos();
-            return Ok(standby.age.is_some_and(|age| u128::from(age) <= elapsed));
+        if current.ended_request >= request {
+            return Ok(current.has_served_request);
         }
         if !pause()? {
             break;

@@ -15,6 +15,7 @@ use skep_model::local_data::path_volume_name;
 use skep_model::problem::Problem;
 use skep_model::standby::Settings;
 
+use crate::client::Client;
 use crate::client::project::ProjectClient;
 use crate::client::standbys::{PATH, fetch};
 use crate::context::Context;
@@ -40,6 +41,28 @@ pub(super) fn record_pending(plan: &Plan, ctx: &Context) -> Result<(), CliError>
     let Some(names) = plan.standby_names.clone() else { return Ok(()) };
     let change = ProjectChange { pending_standbys: Some(names), ..<_>::default() };
     ProjectClient::new(&ctx.client, &plan.stack, &[]).change(&change)
+}
+
+/// Whether [`apply`] may add or change a standby once the plan's services run.
+pub(super) fn may_change(plan: &Plan, client: &Client) -> Result<bool, CliError> {
+    if client.get::<Vec<Node>>("/nodes")?.len() < 2 {
+        return Ok(false);
+    }
+    let all = fetch(client)?;
+    let mut requested = plan.services.iter().flat_map(|it| &it.desired.standbys);
+    let lacks_standby = requested.any(|Standby { request, .. }| {
+        let existing = Vec::from_iter(all.iter().filter(|it| protects(it, &request.name)).cloned());
+        let on_node = existing.iter().find(|it| is_on_requested_node(it, request));
+        !is_satisfied(on_node, wanted_settings(request, &existing))
+    });
+    let changes_data = plan.services.iter().any(|service| {
+        let (new, old) = (&service.desired.spec, service.current.as_ref().map(|it| &it.spec));
+        old.map_or(!mounts(new).is_empty() || !service.image_volumes.is_empty(), |old| {
+            mounts(old) != mounts(new)
+                || old.deployment.standby_excluded != new.deployment.standby_excluded
+        })
+    });
+    Ok(lacks_standby || (changes_data && !all.is_empty()))
 }
 
 pub(super) fn apply(plan: &Plan, no_start: bool, ctx: &mut Context) -> Result<(), CliError> {

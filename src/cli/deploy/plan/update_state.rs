@@ -1,11 +1,11 @@
-//! Carries a service's image and the state of `compose update` through `compose up`, also after `down`.
+//! Carries a service's image and its failed image through `compose up`, also after `down`.
 
 use skep_compose::stack::{ResolveImage, Service as Wanted};
 use skep_model::deployment::RestoredTag;
+use skep_model::engine::rollout::RolloutStatus;
 use skep_model::engine::service::{ServiceCheck, ServiceSpec};
 use skep_model::image::reference::Reference;
 use skep_model::problem::Problem;
-use skep_model::update_labels::UpdateLabels;
 
 use super::images::Check;
 use super::images::is_older;
@@ -55,7 +55,8 @@ pub(crate) fn has_failed<'a>(
     image: &str,
     manifests: &Manifests,
 ) -> bool {
-    services.into_iter().any(|it| it.update_labels().has_failed_with(image, manifests))
+    let mut failed = services.into_iter().flat_map(|it| &it.deployment.failed_image);
+    failed.any(|failed| failed.matches(image, manifests))
 }
 
 /// A dependency that an unfinished update has taken from the image of `service` to a new one. The
@@ -64,21 +65,24 @@ fn updated_relative<'a>(
     project: &[&'a ServiceSpec],
     service: &ServiceSpec,
     desired: &Wanted,
+    halted: &RolloutStatus,
 ) -> Option<&'a ServiceSpec> {
+    let previous_image = |spec: &ServiceSpec| {
+        halted.written().find(|it| it.service == spec.name).map(|it| it.previous_image.as_str())
+    };
+    if service.name != desired.spec.name || previous_image(service).is_some() {
+        return None;
+    }
     let is_ahead = |it: &&ServiceSpec| {
         desired.depends_on.iter().any(|dependency| dependency.service == it.name)
             && image_of(it) != image_of(service)
-            && it.update_labels().previous_image.as_deref() == Some(image_of(service))
+            && previous_image(it) == Some(image_of(service))
     };
-    project
-        .iter()
-        .copied()
-        .find(is_ahead)
-        .filter(|_| service.name == desired.spec.name && !service.update_labels().is_unfinished())
+    project.iter().copied().find(is_ahead)
 }
 
 /// Selects the service's platform. While the file names the same image, the service does not move to a
-/// failed or an older one, and keeps its labels with its digest. `pinned` has the image that it would otherwise get.
+/// failed or an older one, and keeps its failed image with its digest. `pinned` has the image that it would otherwise get.
 pub(crate) fn keep(
     mut pinned: ServiceCheck,
     desired: &Wanted,
@@ -90,7 +94,7 @@ pub(crate) fn keep(
     }
     let (previous, mut spec) = (previous(desired, cluster), desired.spec.clone());
     let mut warnings = std::mem::take(&mut pinned.warnings);
-    let mut state = UpdateLabels::default();
+    let mut failed_image = None;
     copy_pin(&mut spec.task_template, &pinned.spec.task_template);
     let mut manifests = Manifests::new();
     if !desired.is_built && !desired.is_skipped {
@@ -106,12 +110,11 @@ pub(crate) fn keep(
     }
     if let Some(previous) = previous.filter(|it| has_same_name(it, &spec)) {
         let (project, is_chosen) = (project(&spec, cluster), desired.pin.is_some());
-        if let Some(ahead) = updated_relative(&project, previous, desired).filter(|_| !is_chosen) {
+        let halted = cluster.halted.as_ref().filter(|_| !is_chosen);
+        if let Some(ahead) = halted.and_then(|it| updated_relative(&project, previous, desired, it))
+        {
             copy_pin(&mut spec.task_template, &ahead.task_template);
-            state = previous.update_labels();
-            state.previous_image = Some(image_of(previous).to_owned());
-            state.previous_platforms =
-                previous.task_template.placement.clone().unwrap_or_default().platforms;
+            failed_image.clone_from(&previous.deployment.failed_image);
         } else if image_of(previous) != image_of(&spec) && !is_chosen {
             let is_pulled =
                 !desired.is_built && !desired.is_skipped && image_of(previous).contains('@');
@@ -132,16 +135,17 @@ pub(crate) fn keep(
             }
         }
         if previous.name == spec.name && image_of(previous) == image_of(&spec) {
-            state = previous.update_labels();
+            failed_image.clone_from(&previous.deployment.failed_image);
         }
     }
     if image_of(&spec) != image_of(&pinned.spec) {
         pinned = check(&spec, "")?;
     }
     pinned.warnings.extend(warnings);
-    state.revision_step = None;
-    state.is_disabled = desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
-    UpdateLabels::edit(&mut pinned.spec.labels, |it| *it = state);
+    let deployment = &mut pinned.spec.deployment;
+    deployment.never_pulls =
+        desired.resolve_image == Some(ResolveImage::Never) && !desired.is_built;
+    deployment.failed_image = failed_image;
     Ok(pinned)
 }
 

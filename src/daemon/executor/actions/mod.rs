@@ -32,6 +32,7 @@ use skep_model::image::record::ImageRecord;
 use skep_model::image::reference::Reference;
 use skep_model::problem::Problem;
 use skep_model::protocol::delivery::{Content, clean_path};
+use skep_model::rollout::Gate;
 use skep_model::security::registry_auth::RegistryAuth;
 use skep_model::service::Mount;
 use skep_os::clock::Clock;
@@ -178,7 +179,8 @@ impl ActionRunner {
     fn run_action(&self, task: TaskId, action: Action) -> Result<Outcome, StepError> {
         match action {
             Action::Prepare(prepare) => self.prepare(task, &prepare),
-            Action::Start { deadline } => self.start(task, deadline),
+            Action::Start { deadline, gate } => self.start(task, deadline, gate.as_ref()),
+            Action::SetGate(gate) => self.set_gate(task, &gate).map(|()| Outcome::GateSet),
             Action::CheckConnections { pid } => {
                 Ok(Outcome::ConnectionsChecked { has_clients: has_clients(pid) })
             }
@@ -364,7 +366,12 @@ impl ActionRunner {
         })
     }
 
-    fn start(&self, task: TaskId, deadline: Option<Time>) -> Result<Outcome, StepError> {
+    fn start(
+        &self,
+        task: TaskId,
+        deadline: Option<Time>,
+        gate: Option<&Gate>,
+    ) -> Result<Outcome, StepError> {
         self.ensure_open()?;
         if self.runtime.discard_if_devices_changed(task)? {
             return Ok(Outcome::Discarded);
@@ -382,9 +389,19 @@ impl ActionRunner {
                 log::warn!("{problem}");
             }
         }
+        gate.map(|gate| self.set_gate(task, gate)).transpose()?;
         let deadline = deadline.map(|deadline| self.clock.instant(deadline));
         let started = self.runtime.start_before(task, deadline).map_err(StepError::starting)?;
         Ok(started.map_or(Outcome::LeaseExpired, |pid| Outcome::Started { pid }))
+    }
+
+    fn set_gate(&self, task: TaskId, gate: &Gate) -> Result<(), StepError> {
+        self.runtime.set_closed(task, *gate != Gate::Open)?;
+        self.net.set_gate(task, gate).map_err(|err| {
+            let error = network::failed(task, &err);
+            log::warn!("{}", error.err);
+            error
+        })
     }
 
     fn clean(&self, task: TaskId) -> Result<Outcome, StepError> {

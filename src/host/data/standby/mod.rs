@@ -177,6 +177,9 @@ impl Standbys {
             }
             sent.compared = Instant::now();
         }
+        if !round.has_slices && sent.index.is_comparing() {
+            sent.index.require_comparison();
+        }
         sent.data.clone_from(data);
         sent.index.counters.is_last = self.has_stopped_writers.load(Ordering::SeqCst);
         let while_paused = &|work: &mut dyn FnMut()| tasks.while_paused(data, work);
@@ -362,7 +365,8 @@ impl Standbys {
         result?;
         self.verifications.end_round(&request.name, round.reason);
         let source_clock = replica.state.summary.source_clock;
-        channel.send(&Message::Round(RoundMessage::Stored { source_clock, daily_bytes }))
+        let point = replica.state.points.last().map(|point| (point.number, point.time));
+        channel.send(&Message::Round(RoundMessage::Stored { source_clock, daily_bytes, point }))
     }
 
     /// Counts what this thread has written since it had written `before`. Returns the daily amount.

@@ -43,6 +43,7 @@ pub(crate) fn find(
             promotion: <_>::default(),
             excluded: excluded.to_vec(),
             wanted: wanted.to_vec(),
+            request: None,
             history: <_>::default(),
         };
         let (plan, host) = (Plan::of(catalog, &record), catalog.node_name(node));

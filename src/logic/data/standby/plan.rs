@@ -5,19 +5,17 @@ use std::collections::BTreeSet;
 use skep_base::id::NodeId;
 use skep_base::time::Span;
 use skep_model::data_name::DataName;
-use skep_model::label;
 use skep_model::lease::Lease;
 use skep_model::problem::Problem;
 use skep_model::service::{Labels, OnDisconnect, Service};
 use skep_model::standby::{Copied, Freshness, Goal, Phase, Standby};
 use skep_model::task::{LEASE, LEASE_MARGIN, Task};
-use skep_model::update_labels::UpdateLabels;
 use skep_model::volume::Claim;
 
 use super::lease::{failover_obstacle, required_lease};
 use crate::data::{Catalog, Group, local_data, mounted_names, named_mounts, suggests_promotion};
 use crate::restore_state::latest_restore;
-use crate::store::Store;
+use crate::store::{Store, StoredRollout};
 
 /// The problem of a standby after the claims were released to its own node.
 pub(crate) fn displaced() -> Problem {
@@ -27,13 +25,11 @@ pub(crate) fn displaced() -> Problem {
         .mention(" and", "skep compose standby add")
 }
 
-fn needs_restore_point(service: &Service, record: &Standby) -> bool {
-    label::REVISION_STEP.is_set(&service.spec.labels) && {
-        let UpdateLabels { revision_step, restore_points, .. } =
-            UpdateLabels::read(&service.spec.labels);
-        revision_step.is_some_and(|step| step.restores_data)
-            && restore_points.contains_key(&record.id.to_string())
-    }
+/// Whether a rollout may restore one of the standby's points by itself.
+fn has_needed_point(store: &Store, record: &Standby) -> bool {
+    store.running_rollouts().any(|StoredRollout { state, .. }| {
+        state.are_points_exact && state.points.iter().any(|point| point.standby == record.id)
+    })
 }
 
 #[derive(Clone, Debug)]
@@ -72,7 +68,7 @@ pub(crate) struct Plan {
     pub(crate) is_needed: bool,
     /// A switchover that is publishing can return to the old holder, if that is connected.
     pub(crate) can_roll_back: bool,
-    /// An unfinished revision may still return to one of this standby's restore points.
+    /// A rollout may still return to one of this standby's restore points.
     pub(crate) has_needed_point: bool,
     /// Rises whenever a job completes that may have changed the data.
     pub(crate) last_job_completion: u64,
@@ -120,7 +116,7 @@ impl Plan {
                 .iter()
                 .any(|service| store.tasks_of_service(service.id).any(|task| task.is_active())),
             images: services.iter().map(|it| image(it)).collect(),
-            has_needed_point: store.services().any(|it| needs_restore_point(it, record)),
+            has_needed_point: has_needed_point(store, record),
             last_job_completion: super::jobs::last_completion(store, &services),
             is_reported: damage.is_none(),
             can_roll_back: super::rollback::is_possible(catalog, record),
@@ -244,11 +240,6 @@ fn wanted_images(
     for Service { spec, .. } in services {
         if !spec.kind().is_one_off() {
             images.insert(spec.name.to_string(), spec.task.container.image.clone());
-        }
-        if let Some(request) = label::POINT_REQUEST.get(&spec.labels) {
-            let requests =
-                [label::POINT_REQUEST.get(&images).unwrap_or_default(), request].concat();
-            label::POINT_REQUEST.set(&mut images, &requests);
         }
     }
     images

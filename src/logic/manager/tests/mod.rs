@@ -36,7 +36,6 @@ mod problems;
 mod projects;
 mod refusals;
 mod replacement;
-mod revisions;
 mod standby;
 mod standby_destination;
 mod standby_history;

@@ -119,7 +119,8 @@ fn a_restore_uses_the_promoted_node_and_does_not_make_the_standby_current() {
     let mut swarm = promoted();
     swarm.begin(Goal::Restore(3)).unwrap();
     let operations = lead(&mut swarm, 5, None);
-    assert!(matches!(operations[0].action, Action::KeptRound(_)), "{operations:?}");
+    let is_exact = matches!(operations[0].action, Action::KeptRound(round) if !round.has_slices);
+    assert!(is_exact, "{operations:?}");
     assert_eq!(operations[1].action, Action::StageRestore(3));
     assert!(operations[..2].iter().all(|it| (it.holder, it.standby) == (PI2, PI2)));
     let record = swarm.standby();

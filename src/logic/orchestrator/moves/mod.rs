@@ -13,19 +13,22 @@ use skep_model::volume_move::{Phase, VolumeMove};
 
 pub(super) use self::commands::abort_released;
 pub(crate) use self::commands::{check_start, execute};
-use super::standby;
 use super::transaction::Transaction;
+use super::{rollout, standby};
 use crate::data::mounted_names;
 use crate::data::moves::mounted_volume;
 
-/// Stops the service's tasks on the source of a move, or for a standby, and creates their
+/// Stops the service's tasks on the source of a move, for a standby or for a rollout, and creates their
 /// successors. These do not depend on the restart policy, because the tasks have not failed.
 pub(super) fn stop_tasks(tx: &mut Transaction<'_>) {
     let slots = tx.slots();
     for (key, ids) in &slots.occupied {
         let must_stop = |task: &Task| {
             let may_run = task.is_active() || task.may_start(&task.status);
-            may_run && (is_on_source(tx, task, Phase::blocks_tasks) || standby::must_stop(tx, task))
+            may_run
+                && (is_on_source(tx, task, Phase::blocks_tasks)
+                    || standby::must_stop(tx, task)
+                    || rollout::must_stop(tx, task))
         };
         let stopped: Vec<_> =
             ids.iter().filter(|id| tx.task(**id).is_some_and(must_stop)).collect();
@@ -61,7 +64,7 @@ pub(super) fn blocker(tx: &Transaction<'_>, task: &Task) -> Option<Problem> {
         };
         is_blocked.then(|| current.describe(&name))
     });
-    moving.or_else(|| standby::blocker(tx, task))
+    moving.or_else(|| rollout::blocker(tx, task)).or_else(|| standby::blocker(tx, task))
 }
 
 /// Whether the task is assigned to the source of a move in a matching phase, and mounts one of its

@@ -5,9 +5,10 @@ use skep_model::data_name::DataName;
 use skep_model::lease::Lease;
 use skep_model::node::NodeState;
 use skep_model::problem::Problem;
+use skep_model::rollout;
 use skep_model::standby::{
-    FailureKind, Freshness, Goal, Observed, Phase, PromotionKind, STANDBYS_MAX, Settings, Standby,
-    StandbyCommand,
+    FailureKind, Freshness, Goal, Observed, Phase, PromotionKind, RoundOutcome, RoundRequest,
+    STANDBYS_MAX, Settings, Standby, StandbyCommand,
 };
 use skep_model::standby_history::{self, History, HistoryEvent, HistoryPolicy};
 use skep_model::volume_move::EPOCH_SHIFT;
@@ -31,12 +32,15 @@ pub(crate) fn execute(
     use StandbyCommand::{Abort, Add, Advance, Begin, Promote, PromoteDamaged, Remove, Update};
     let found = tx.data.standbys().iter().find(|it| match &command {
         Add { .. } => false,
-        Remove { id, .. } | Begin { id, .. } | PromoteDamaged { id } | Promote { id, .. } => {
-            it.id == *id
-        }
+        Remove { id, .. }
+        | Begin { id, .. }
+        | PromoteDamaged { id }
+        | Promote { id, .. }
+        | StandbyCommand::RequestRound { id, .. } => it.id == *id,
         Update { step, .. }
         | Advance { step }
         | Abort { step, .. }
+        | StandbyCommand::EndRequest { step, .. }
         | StandbyCommand::History { step, .. } => it.step == *step,
     });
     let record = found.cloned().ok_or(CommandError::OutOfSequence);
@@ -57,6 +61,16 @@ pub(crate) fn execute(
         Promote { allows_damage, history, .. } => promote(tx, record?, allows_damage, history),
         StandbyCommand::History { event, .. } => record_history_event(tx, record?, event),
         Update { copied, .. } => put(tx, Standby { copied, ..record? }),
+        StandbyCommand::RequestRound { is_before_update, .. } => {
+            request_round(tx, record?, is_before_update)
+        }
+        StandbyCommand::EndRequest { request, outcome, .. } => {
+            let mut record = record?;
+            if let Some(pending) = record.request.as_mut().filter(|it| it.id == request) {
+                pending.outcome = Some(outcome);
+            }
+            put(tx, record)
+        }
         Advance { .. } => advance(tx, record?),
         Abort { error, kind, .. } => abort(tx, record?, kind, error),
     };
@@ -194,6 +208,23 @@ fn remove(
         }
         _ => enter(tx, record, Phase::Removing),
     }
+}
+
+fn request_round(
+    tx: &mut Transaction<'_>,
+    mut record: Standby,
+    is_before_update: bool,
+) -> Result<(), Problem> {
+    if !tx.data.has_level(rollout::LEVEL, &[]) {
+        let problem = Problem::new("a round on request needs a finished upgrade");
+        return Err(problem.run("upgrade all managers, then run", "skep upgrade --finalize"));
+    }
+    let pending = record.pending_request();
+    let is_before_update = is_before_update || pending.is_some_and(|it| it.is_before_update);
+    let outcome = (!record.phase.is_copying())
+        .then(|| RoundOutcome::Failed(format!("the standby is {}", record.state()).into()));
+    record.request = Some(RoundRequest { id: next_step(tx), is_before_update, outcome });
+    put(tx, record)
 }
 
 fn promote(
@@ -498,7 +529,7 @@ fn enter(tx: &mut Transaction<'_>, mut record: Standby, phase: Phase) -> Result<
         record.promotion = PromotionKind::Plain;
         record.history.policy = HistoryPolicy::Discard;
     }
-    put(tx, Standby { step: next_step(tx), phase, ..record })
+    put(tx, Standby { step: next_step(tx), phase, request: None, ..record })
 }
 
 fn put(tx: &mut Transaction<'_>, record: Standby) -> Result<(), Problem> {

@@ -77,6 +77,7 @@ impl Merge {
         let has_kept_history = copy.has_kept_history && self.level >= standby_history::LEVEL;
         (!is_known && !is_superseded && stored.len() < STANDBYS_MAX).then(|| Standby {
             wanted: Vec::new(),
+            request: None,
             id,
             step: id,
             name: copy.name.clone(),

@@ -97,7 +97,7 @@ impl Tracker {
             reason,
             max_pause: Round::UNLIMITED_PAUSE,
             history_bytes: self.record.settings.history_bytes,
-            has_slices: true,
+            has_slices: reason != Reason::Restore,
         }
     }
 

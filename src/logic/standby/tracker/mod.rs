@@ -136,6 +136,10 @@ impl Tracker {
         if is_new_holder || is_new_step || record.settings != self.record.settings {
             self.rounds.due = now;
         }
+        // A request does not wait out the backoff of rounds that have failed before it.
+        if record.pending_request().is_some_and(|it| Some(it) != self.record.request.as_ref()) {
+            self.rounds.due = now;
+        }
         if plan.last_job_completion > self.plan.last_job_completion {
             self.rounds.request();
         }
@@ -220,6 +224,13 @@ impl Tracker {
             self.propose(StandbyCommand::Update { step, copied }, cx);
         } else if self.is_failover_due(cx) {
             self.propose(StandbyCommand::Begin { id, goal: Goal::Failover }, cx);
+        } else if let Some((request, outcome)) = self.rounds.request_outcome(
+            &self.record,
+            self.waiting.as_ref(),
+            failed_since.is_some(),
+            cx,
+        ) {
+            self.propose(StandbyCommand::EndRequest { step, request, outcome }, cx);
         }
     }
 

@@ -53,7 +53,7 @@ impl World {
                 let health = dir.record.task.spec.container.health.as_ref();
                 Outcome::Prepared { check: HealthCheck::resolve(health, None) }
             }
-            (Action::Start { deadline }, Ok(()))
+            (Action::Start { deadline, .. }, Ok(()))
                 if deadline.is_some_and(|deadline| self.now >= deadline) =>
             {
                 Outcome::LeaseExpired
@@ -69,6 +69,7 @@ impl World {
                 Outcome::ConnectionsChecked { has_clients: pid % 2 == 0 }
             }
             (Action::Stop | Action::Kill, Ok(())) => Outcome::Signalled,
+            (Action::SetGate(_), Ok(())) => Outcome::GateSet,
             (Action::Clean, Ok(())) => Outcome::Cleaned,
             (Action::Remove, Ok(())) => Outcome::Removed,
         };

@@ -198,6 +198,7 @@ impl Harness {
                 Output::CancelPrepare { task } => {
                     writeln!(self.output, "{}: unwanted", name(task)).unwrap();
                 }
+                Output::RunHooks { .. } => unreachable!("no task here is in a rollout"),
                 Output::Claims(_) => unreachable!("no assignment here has claims"),
                 Output::Seal(_) | Output::Waiting { .. } => unreachable!("no task here has files"),
                 Output::PersistFence { fence } => {

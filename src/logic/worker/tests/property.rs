@@ -131,6 +131,7 @@ impl World {
                     }
                 }
                 Output::Report(report) => self.report(report),
+                Output::RunHooks { .. } => unreachable!("no task here is in a rollout"),
                 Output::Probe { task, .. } => self.probe(task),
                 // No preparation in this test waits for an image.
                 Output::CancelPrepare { .. } => {}
@@ -193,7 +194,7 @@ impl World {
                 let desired = sent.is_none() || sent == Some(TaskState::Running) || promoted;
                 container == Container::Created && desired && !is_terminated
             }
-            Action::CheckConnections { .. } | Action::Stop | Action::Kill => {
+            Action::SetGate(_) | Action::CheckConnections { .. } | Action::Stop | Action::Kill => {
                 container == Container::Running
             }
             Action::Clean | Action::Remove => container != Container::Running,

@@ -18,6 +18,7 @@ fn add_service(harness: &mut Harness, n: u16) -> bool {
         aliases: Vec::new(),
         vip: Some(Ipv4Addr::new(10, 1, high, low)),
         ports: Vec::new(),
+        holds_clients: false,
     };
     sends_table(harness, Input::Mesh(Update { put: vec![record], ..Update::default() }))
 }

@@ -26,10 +26,11 @@ pub(super) fn format_action(action: &Action) -> String {
             assert_eq!(networks, prepare.task.addresses.len());
             if env.is_empty() { "prepare".to_owned() } else { format!("prepare {env:?}") }
         }
-        Action::Start { deadline: None } => "start".to_owned(),
-        Action::Start { deadline: Some(deadline) } => {
+        Action::Start { deadline: None, .. } => "start".to_owned(),
+        Action::Start { deadline: Some(deadline), .. } => {
             format!("start by {:.1} s", deadline.0 as f64 / 1e6)
         }
+        Action::SetGate(gate) => format!("set {gate:?}"),
         Action::Stop => "stop".to_owned(),
         Action::CheckConnections { .. } => "check-connections".to_owned(),
         Action::Kill => "kill".to_owned(),

@@ -17,8 +17,8 @@ use skep_base::id::{NodeId, TaskId};
 pub use self::direct::{DirectRoutes, DirectState};
 pub use self::overlay::{DNS_SERVERS_PREFIX, NETWORK_NAME_PREFIX, RESOLVER_ADDRESS, caller_name};
 pub use self::overlay::{
-    FloatingIpRoute, ISOLATED_TASKS_NAME, MeteredWorkers, OutboundOnlyPeer, OverlayKey,
-    OverlayRoute, RelayRole, RelayRoute,
+    FloatingIpRoute, HeldTargets, ISOLATED_TASKS_NAME, MeteredWorkers, OutboundOnlyPeer,
+    OverlayKey, OverlayRoute, RelayRole, RelayRoute,
 };
 use crate::service::{Protocol, PublishMode};
 
@@ -291,6 +291,14 @@ impl RouteTable {
     pub fn floating_ip(&self) -> Option<FloatingIpRoute> {
         match self.overlay(&OverlayKey::FloatingIp(())) {
             Some(OverlayRoute::FloatingIp(route)) => Some(*route),
+            _ => None,
+        }
+    }
+
+    /// The destinations whose clients wait for a task.
+    pub fn held(&self) -> Option<&HeldTargets> {
+        match self.overlay(&OverlayKey::Held(())) {
+            Some(OverlayRoute::Held(held)) => Some(held),
             _ => None,
         }
     }

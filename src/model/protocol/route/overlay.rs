@@ -50,6 +50,8 @@ pub enum OverlayKey {
     Relay(#[serde(serialize_with = "Since::<6>::variant")] ()),
     /// The one [`FloatingIpRoute`].
     FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] ()),
+    /// The one [`HeldTargets`].
+    Held(#[serde(serialize_with = "Since::<14>::variant")] ()),
 }
 
 /// One overlay destination.
@@ -93,6 +95,17 @@ pub enum OverlayRoute {
     Relay(#[serde(serialize_with = "Since::<6>::variant")] RelayRoute),
     /// Present only on the nodes on the subnet of the cluster's floating IP.
     FloatingIp(#[serde(serialize_with = "Since::<6>::variant")] FloatingIpRoute),
+    /// Present only while a rollout has paused a service.
+    Held(#[serde(serialize_with = "Since::<14>::variant")] HeldTargets),
+}
+
+/// The destinations whose TCP clients wait for a task, instead of being refused while none accepts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldTargets {
+    /// The numbers of published ports, sorted.
+    pub ports: Vec<u16>,
+    /// The addresses of services and tasks, sorted. A client that has one of them does not wait.
+    pub addresses: Vec<Ipv4Addr>,
 }
 
 /// Makes the proxy take part in the election for a floating IP.
@@ -166,6 +179,7 @@ impl OverlayRoute {
             Self::Peer { node, .. } => OverlayKey::Peer(*node),
             Self::Relay(_) => OverlayKey::Relay(()),
             Self::FloatingIp(_) => OverlayKey::FloatingIp(()),
+            Self::Held(_) => OverlayKey::Held(()),
         }
     }
 
@@ -189,7 +203,11 @@ impl OverlayRoute {
                 if is_valid { Ok(()) } else { Err(RouteError::Name(name.clone())) }
             }
             Self::Peer { node, address } if address.port() == 0 => Err(RouteError::Peer(*node)),
-            Self::Task { .. } | Self::Peer { .. } | Self::Relay(_) | Self::FloatingIp(_) => Ok(()),
+            Self::Task { .. }
+            | Self::Peer { .. }
+            | Self::Relay(_)
+            | Self::FloatingIp(_)
+            | Self::Held(_) => Ok(()),
         }
     }
 }

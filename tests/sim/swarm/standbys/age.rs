@@ -31,7 +31,7 @@ pub(crate) fn run(options: &RunOptions) -> RunStats {
     for _ in 0..TICKS {
         let (record, holder, _) = world.roles();
         let task = world.writers(holder).next().expect("the service runs").0.id;
-        world.write_group(holder, task);
+        world.write_group(holder, task, 0);
         world.pass(TICK);
         let (age, _) = world.age_of_copy(&record).expect("the copy is complete");
         assert!(age <= AGE_MAX, "invariant_a_copy_is_as_young_as_promised: {age:?}");

@@ -242,7 +242,8 @@ impl World {
                 *content == restore.base[name],
                 "invariant_a_restore_starts_from_the_newest_point: {operation:?}"
             );
-            *content = restored;
+            let replaced = std::mem::replace(content, restored.clone());
+            self.invariant_a_rollback_loses_no_write(&replaced, &restored);
             self.stop_between_volumes(holder)?;
         }
         Ok(())

@@ -80,7 +80,7 @@ impl World {
             );
         }
         self.invariant_one_node_writes(machine);
-        self.write_group(machine, task);
+        self.write_group(machine, task, 0);
     }
 
     /// Lets the daemon that now runs on a former holder start a writer.
@@ -103,11 +103,17 @@ impl World {
         }
     }
 
-    pub(super) fn write_group(&mut self, machine: usize, task: TaskId) {
+    /// Returns the serial number of the write, if it has reached the group's current data.
+    pub(in crate::swarm) fn write_group(
+        &mut self,
+        machine: usize,
+        task: TaskId,
+        definition: u64,
+    ) -> Option<u64> {
         let index = self.writers(machine).find(|it| it.0.id == task).expect("the task runs").1;
-        let write = DataWrite { serial: self.next_serial(), definition: 0 };
+        let write = DataWrite { serial: self.next_serial(), definition };
         if self.is_read_only(self.machines[machine].id) || self.is_group_released(index) {
-            return;
+            return None;
         }
         // A sole manager with a full disk keeps its sessions, but can record nothing.
         let is_blocked = self.machines.iter().any(|it| it.serves_sessions() && it.disk.full);
@@ -127,6 +133,13 @@ impl World {
             let is_new = std::mem::replace(&mut group.last_tick, tick) != tick;
             group.active_ticks += u64::from(is_new && host.has_session() && !is_blocked);
         }
+        is_holder.then_some(write.serial)
+    }
+
+    /// The writes that a failover to this standby would keep.
+    pub(in crate::swarm) fn newest_point(&self, record: &Standby) -> Option<&[DataWrite]> {
+        let disk = &self.machines[self.machine_index(record.node)?].runtime.volumes;
+        Some(disk.replicas.get(&record.name)?.points.last()?.files.get(&record.name)?)
     }
 
     pub(super) fn progress_of(&self, volume: &DataName) -> Progress {

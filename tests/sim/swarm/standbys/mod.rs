@@ -109,8 +109,10 @@ impl World {
         self.poll_last_rounds();
         self.invariant_a_current_copy_is_young();
         for machine in 0..self.machines.len() {
-            let tasks = Vec::from_iter(self.machines[machine].runtime.running().map(|it| it.0));
-            tasks.into_iter().for_each(|task| self.write_group(machine, task));
+            let tasks = Vec::from_iter(self.writers(machine).map(|(task, _)| task.id));
+            for task in tasks {
+                self.write_group(machine, task, 0);
+            }
             if self.random.one_in(Stream::Outages, 60) {
                 self.add_stale_files(machine, &data_of(0)[0]);
             }

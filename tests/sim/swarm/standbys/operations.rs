@@ -4,10 +4,11 @@
 //! the changes of a restore pass through the leader, and so end with it.
 
 use skep_base::id::NodeId;
-use skep_base::time::Span;
+use skep_base::time::{Span, Wall};
 use skep_logic::node;
 use skep_logic::standby::io::{Action, Input, Operation};
 use skep_logic::volume_moves::io::Failure;
+use skep_model::restore_point::Reason;
 use skep_model::standby::Summary;
 
 use super::hosts::Point;
@@ -66,7 +67,11 @@ impl World {
         // Most rounds and slices leave a comparison unfinished.
         let is_comparing = matches!(operation.action, Action::Round(_) | Action::Slice(_));
         let has_more_work = is_comparing && !pause.0.is_multiple_of(4);
-        let summary = Summary { pause, has_more_work, ..Summary::default() };
+        let replica =
+            self.disk_of(operation.standby).ok().and_then(|it| it.replicas.get(&operation.name));
+        let point = replica.and_then(|it| it.points.len().checked_sub(1));
+        let point = point.map(|number| (number as u64, Wall(0)));
+        let summary = Summary { pause, has_more_work, point, ..Summary::default() };
         trace!(self.now, "{leader} ends {operation:?}: {result:?}");
         let result = if self.faults_enabled && self.random.one_in(Stream::StandbyOperations, 20) {
             Err(Failure::Disconnected(operation.standby))
@@ -122,7 +127,9 @@ impl World {
                 | Action::KeptRound(_),
                 _,
             ) if is_broken => Err(Failure::Interrupted),
-            (Action::Round(_), None) => {
+            (Action::Round(round), None) => {
+                let skips_files = round.reason == Reason::Restore && round.has_slices;
+                assert!(!skips_files, "invariant_a_restore_compares_all_files: {operation:?}");
                 self.capture_round(operation).map(|it| call.captured = Some(it))
             }
             (Action::Round(round), Some(point)) => {

@@ -14,7 +14,6 @@ use skep_compose::project::Project;
 use skep_model::data_name::DataName;
 use skep_model::engine::project::ProjectState;
 use skep_model::engine::project_backup::{Archive, Manifest, SavedData};
-use skep_model::engine::service::ServiceSpec;
 use skep_model::local_data::parse_volume_name;
 use skep_model::problem::{Problem, argument};
 
@@ -58,16 +57,13 @@ pub(super) fn saved_read_only(
     names.into_iter().filter(is_saved).cloned().collect()
 }
 
-/// Says that the data may be half migrated. `specs` includes the services of a project that is down.
-pub(super) fn unfinished_update(specs: &[&ServiceSpec]) -> Option<Problem> {
-    let spec = specs.iter().find(|spec| spec.update_labels().is_unfinished())?;
-    let name = &spec.name;
-    Some(
-        Problem::new(format!(
-            "the update of {name} is unfinished, so its data may be half migrated"
-        ))
-        .about(name),
-    )
+/// Says that the data may be half migrated, also while the update still runs.
+pub(super) fn unfinished_update(state: &ProjectState) -> Option<Problem> {
+    let rollout = state.rollout.as_ref()?;
+    let is_unfinished = !rollout.phase.leaves_one_revision();
+    let name = &rollout.written().next().filter(|_| is_unfinished)?.service;
+    let cause = format!("the update of {name} is unfinished, so its data may be half migrated");
+    Some(Problem::new(cause).about(name))
 }
 
 impl Previous {

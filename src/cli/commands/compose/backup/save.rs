@@ -130,7 +130,7 @@ pub(in crate::commands::compose) fn run(
     if earlier.iter().any(|earlier| earlier.is_last) {
         previous.iter_mut().for_each(Previous::ignore_folder);
     }
-    let update = unfinished_update(&Vec::from_iter(&plan.specs));
+    let update = unfinished_update(state);
     let mut dropped = Vec::new();
     if let Some(previous) = &previous {
         let mut problems = previous.missing_data(project, whole_file, content);

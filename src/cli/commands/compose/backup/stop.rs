@@ -10,6 +10,7 @@ use skep_model::engine::service::Service;
 use skep_model::problem::Problem;
 
 use crate::attach::signals;
+use crate::backup_lock::try_lock_backup;
 use crate::commands::compose::lifecycle;
 use crate::context::Context;
 use crate::deploy::apply::stop;
@@ -17,7 +18,6 @@ use crate::deploy::cluster;
 use crate::deploy::deployed::Deployed;
 use crate::error::{CliError, plain};
 use crate::node_warnings::check_can_restart;
-use crate::update_lock::try_lock_backup;
 
 /// Starts the services that an interrupted backup has left stopped. A failure is only a warning,
 /// because the cluster check still reports them, and their data still needs its backup.

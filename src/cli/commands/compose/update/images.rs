@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skep_model::engine::rollout::RolloutStatus;
 use skep_model::engine::service::{Service, ServiceCheck, ServiceSpec};
 use skep_model::engine::task::TaskSpec;
 use skep_model::image::reference::{has_tag, strip_digest};
@@ -50,7 +51,7 @@ pub(super) fn exemption(
         let all = nodes::reachable(client).ok();
         all.is_none_or(|all| has_loaded_tag(all.iter().map(|node| &node.client), image))
     };
-    if service.spec.update_labels().is_disabled && !takes_loaded {
+    if service.spec.deployment.never_pulls && !takes_loaded {
         Some("its pull_policy allows no pull")
     } else if OPT_OUTS.iter().any(opts_out) {
         Some("its label excludes it from Watchtower's updates")
@@ -170,10 +171,13 @@ pub(super) fn pull(
 }
 
 /// Pulls the previous images that no node has any more, as after `image prune --all`.
-pub(super) fn pull_previous(changes: &[Change], ctx: &mut Context) -> Result<(), CliError> {
+pub(super) fn pull_previous(halted: &RolloutStatus, ctx: &mut Context) -> Result<(), CliError> {
     let (nodes, manager) = (nodes::reachable(&ctx.client)?, ctx.client.clone());
-    let kept = changes.iter().filter(|change| change.scope != Scope::Added);
-    for image in kept.map(|change| image_of(&change.old)).filter(|image| image.contains('@')) {
+    for image in halted
+        .written()
+        .map(|change| change.previous_image.as_str())
+        .filter(|image| image.contains('@'))
+    {
         if nodes.iter().all(|node| inspect(&node.client, image).is_none()) {
             pull_pinned(&manager, image, ctx).map_err(|error| {
                 plain(

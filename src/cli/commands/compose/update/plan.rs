@@ -1,6 +1,6 @@
 //! Finds the services that an update changes, and orders them. Planning writes nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use skep_compose::project::closure;
 use skep_model::data_name::DataName;
@@ -10,9 +10,9 @@ use skep_model::engine::volume::ClusterVolumeList;
 use skep_model::image::reference::strip_digest;
 use skep_model::problem::Problem;
 
-use super::change::{Change, Stage};
+use super::change::{Change, Scope};
+use super::data;
 use super::images::{self, Loaded, Lookups};
-use super::{data, is_unfinished};
 use crate::args::compose::Update;
 use crate::client::Client;
 use crate::context::Context;
@@ -37,6 +37,10 @@ pub(super) struct UpdatePlan {
     pub changes: Vec<Change>,
     /// The tags that their registries have not resolved. Their services stay as they are.
     pub failed_lookups: Vec<String>,
+    /// The services that stay on their images although their tags have others.
+    pub skipped: Vec<String>,
+    /// What each service can write to.
+    pub data: BTreeMap<String, Vec<DataName>>,
 }
 
 pub(super) fn plan(
@@ -55,6 +59,7 @@ pub(super) fn plan(
         lookups: Lookups::default(),
         changes: Vec::new(),
         blocking_jobs: Vec::new(),
+        skipped: Vec::new(),
         data: BTreeSet::new(),
     };
     // A service needs more services than each of its dependencies does.
@@ -63,13 +68,19 @@ pub(super) fn plan(
         let service = &before.services[index];
         let needs = needs(before, service);
         let data = needs.iter().filter_map(|name| written.get(name)).flatten().cloned().collect();
-        planner.add(service, Change::new(service, &planner.tasks, needs, data), ctx)?;
+        let change = Change::new(Scope::Image, Some(service), &service.spec);
+        planner.add(service, Change { needs, data, ..change }, ctx)?;
     }
     // A dry run also shows whether later updates would lack a standby.
     if args.dry_run && args.restore_data {
-        data::standbys(&ctx.client, &planner.data, &<_>::default())?;
+        data::standbys(&ctx.client, &planner.data)?;
     }
-    Ok(UpdatePlan { failed_lookups: planner.lookups.failed(), changes: planner.changes })
+    Ok(UpdatePlan {
+        failed_lookups: planner.lookups.failed(),
+        changes: planner.changes,
+        skipped: planner.skipped,
+        data: written,
+    })
 }
 
 /// What the registry has for a service.
@@ -77,8 +88,21 @@ enum Candidate {
     /// Its nodes would run the same manifests.
     Unchanged,
     /// The service stays as it is, for this reason.
-    Held(String),
+    Held(Obstacle),
     New(Box<ServiceSpec>, Manifests),
+}
+
+#[derive(Clone)]
+struct Obstacle {
+    reason: String,
+    /// The tag has an image that the user wants, and that `--retry` would install.
+    is_wanted: bool,
+}
+
+impl Candidate {
+    const fn held(reason: String, is_wanted: bool) -> Self {
+        Self::Held(Obstacle { reason, is_wanted })
+    }
 }
 
 struct Planner<'a> {
@@ -90,7 +114,8 @@ struct Planner<'a> {
     lookups: Lookups,
     changes: Vec<Change>,
     /// The jobs that stay on their old images, with the reasons. The new images of their dependents may need them.
-    blocking_jobs: Vec<(String, String)>,
+    blocking_jobs: Vec<(String, Obstacle)>,
+    skipped: Vec<String>,
     /// The data of all selected services that follow a tag.
     data: BTreeSet<DataName>,
 }
@@ -102,9 +127,9 @@ impl Planner<'_> {
         mut change: Change,
         ctx: &mut Context,
     ) -> Result<(), CliError> {
-        let is_unfinished = change.stage != Stage::Planned;
+        let is_unfinished = service.has_unfinished_update;
         let inactivity = self.inactivity(service).filter(|_| !is_unfinished);
-        if !self.args.rollback && self.is_selected(service) {
+        if self.is_selected(service) {
             match self.skip_reason(service, ctx) {
                 Some(reason) => {
                     let ctx = &mut ctx.for_progress();
@@ -185,7 +210,8 @@ impl Planner<'_> {
                 }
             },
         };
-        ctx.print_error(&format!("Skipping service {}: {obstacle}", own_name(name)))?;
+        ctx.print_error(&format!("Skipping service {}: {}", own_name(name), obstacle.reason))?;
+        self.skipped.extend(obstacle.is_wanted.then(|| name.clone()));
         live_view::set(key, Mark::Failed, "Skipped");
         self.blocking_jobs.extend(self.has_exited(service).then(|| (name.clone(), obstacle)));
         Ok(())
@@ -194,7 +220,8 @@ impl Planner<'_> {
     fn candidate(&mut self, service: &Service, ctx: &mut Context) -> Result<Candidate, CliError> {
         let old = &service.spec;
         let name = own_name(&old.name);
-        let unknown = || Candidate::Held(format!("the lookup of the image of {name} has failed"));
+        let unknown =
+            || Candidate::held(format!("the lookup of the image of {name} has failed"), false);
         let loaded = match self.args.loaded {
             true => images::newer_loaded(&ctx.client, old)?,
             false => Loaded::None,
@@ -207,9 +234,10 @@ impl Planner<'_> {
         let mut new = match loaded {
             Loaded::Newer(new) => *new,
             Loaded::Older if !follows_registry() => {
-                return Ok(Candidate::Held(format!(
-                    "the loaded image of {name} is not a newer one"
-                )));
+                return Ok(Candidate::held(
+                    format!("the loaded image of {name} is not a newer one"),
+                    false,
+                ));
             }
             Loaded::None if !follows_registry() => return Ok(Candidate::Unchanged),
             Loaded::None | Loaded::Older => match self.lookups.newest(old, ctx)? {
@@ -236,16 +264,17 @@ impl Planner<'_> {
         Ok(if image_of(&new) == image_of(old) {
             Candidate::Unchanged
         } else if !self.args.retry && has_failed(project, image_of(&new), &manifests) {
-            Candidate::Held(format!(
-                "the new image of {name} has failed before; --retry tries it again"
-            ))
+            Candidate::held(
+                format!("the new image of {name} has failed before; --retry tries it again"),
+                true,
+            )
         } else if !self.args.retry
             && !is_loaded
             && is_older(&client, image_of(&new), image_of(old), RegistryWait::Always)
         {
-            Candidate::Held(format!(
-                "the tag of {name} has gone back to an older image; --retry installs that"
-            ))
+            let reason =
+                format!("the tag of {name} has gone back to an older image; --retry installs that");
+            Candidate::held(reason, true)
         } else {
             Candidate::New(Box::new(new), manifests)
         })
@@ -258,7 +287,7 @@ impl Planner<'_> {
         service: &Service,
         change: &Change,
         ctx: &mut Context,
-    ) -> Result<Option<String>, CliError> {
+    ) -> Result<Option<Obstacle>, CliError> {
         if let Some((_, obstacle)) =
             self.blocking_jobs.iter().find(|it| change.needs.contains(&it.0))
         {
@@ -280,7 +309,7 @@ impl Planner<'_> {
     }
 
     fn skip_reason(&self, service: &Service, ctx: &Context) -> Option<&'static str> {
-        let inactivity = self.inactivity(service).filter(|_| !is_unfinished(service));
+        let inactivity = self.inactivity(service).filter(|_| !service.has_unfinished_update);
         inactivity
             .or_else(|| images::exemption(&ctx.client, service, self.before, self.args.loaded))
     }

@@ -18,10 +18,10 @@ use skep_model::engine::task::{Platform, TaskSpec};
 use skep_model::image::digest::Digest;
 use skep_model::image::reference::{Reference, strip_digest};
 use skep_model::label;
-use skep_model::problem::Problem;
+use skep_model::problem::{Problem, argument};
 use skep_model::revision::Revision;
 
-use super::refusal;
+use super::result;
 use crate::client::{Client, Payload, encode, nodes};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
@@ -60,6 +60,7 @@ impl Folder {
         path: &str,
         options: LoadOptions,
         client: &Client,
+        is_dry_run: bool,
     ) -> Result<Self, CliError> {
         let directory = std::path::absolute(path).and_then(|it| it.read_dir().map(|_| clean(&it)));
         let directory =
@@ -70,12 +71,14 @@ impl Folder {
             working_directory,
             skip_shell_variables: true,
             needs_all_variables: true,
+            env_files: env_files(&directory, &options.env_files)?,
             ..options
         };
         let loaded = Self::load(directory.clone(), &options);
         input_files::explain(loaded, &options, client).inspect_err(|_| {
-            let files = options.host.read.borrow();
-            report(refusal::record_invalid(client, &directory, options.name.as_deref(), &files));
+            if !is_dry_run {
+                result::record_invalid(client, &directory);
+            }
         })
     }
 
@@ -109,7 +112,16 @@ impl Folder {
         })
     }
 
-    fn archives(&self) -> impl Iterator<Item = &PathBuf> {
+    /// The options with which `up` or `update` reads the same variables, each after a space.
+    pub(super) fn env_options(&self) -> String {
+        self.options
+            .env_files
+            .iter()
+            .map(|path| format!(" --env-file {}", argument(path)))
+            .collect()
+    }
+
+    pub(super) fn archives(&self) -> impl Iterator<Item = &PathBuf> {
         self.image_files.keys().filter(|path| is_archive(path))
     }
 
@@ -231,6 +243,26 @@ impl Folder {
         }
         Ok(stack)
     }
+}
+
+/// The folder's `.env`, and then the file with the values of this site, which take precedence.
+fn env_files(directory: &Path, given: &[String]) -> Result<Vec<String>, CliError> {
+    let (own, mut outside) = (directory.join(".env"), Vec::new());
+    for name in given {
+        let path = std::path::absolute(name).map(|path| clean(&path));
+        outside.push(path.map_err(|source| CliError::File { path: name.clone(), source })?);
+    }
+    outside.retain(|path| *path != own);
+    if outside.len() > 1 || outside.iter().any(|path| path.starts_with(directory)) {
+        let problem = Problem::new("--from takes one --env-file, from outside its folder");
+        return Err(plain(
+            problem.advise("put the values that all sites share in the folder's .env"),
+        ));
+    }
+    if !outside.is_empty() && own.exists() {
+        outside.insert(0, own);
+    }
+    Ok(outside.iter().map(|path| path.to_string_lossy().into_owned()).collect())
 }
 
 fn canonical(image: &str) -> Option<String> {

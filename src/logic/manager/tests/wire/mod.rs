@@ -53,6 +53,8 @@ use crate::worker_protocol::Adopted;
 use crate::worker_protocol::Assignments;
 use crate::worker_protocol::Report;
 
+mod rollouts;
+
 /// The text of a golden file: one line of name and hex digits for each message.
 struct Golden {
     level: u32,
@@ -273,10 +275,19 @@ fn every_variant_has_golden_bytes() {
             level_7_commands(),
             level_9_commands(),
             vec![replica_command()],
+            vec![Command::Rollout(rollouts::abort())],
         ]
         .concat(),
     );
-    assert_exhaustive(&[standby_commands(), vec![PROMOTE_DAMAGED], history_commands()].concat());
+    assert_exhaustive(
+        &[
+            standby_commands(),
+            vec![PROMOTE_DAMAGED],
+            history_commands(),
+            rollouts::round_commands().into(),
+        ]
+        .concat(),
+    );
     assert_exhaustive(&[&STANDBY_PHASES[..], &SWITCHOVER_PHASES].concat());
     assert_exhaustive(&GOALS);
     assert_exhaustive(&FRESHNESS);
@@ -302,7 +313,7 @@ fn level_1_messages() {
     let assignments = assignments(sample::task());
     golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
     golden.add("report", &report(sample::task()), wire::encode_report, wire::decode_report);
-    expect_file!["../../../../tests/data/wire/messages-level-1.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-1.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -313,7 +324,7 @@ fn level_2_messages() {
     golden.add("assignments", &assignments, wire::encode_assignments, wire::decode_assignments);
     let objects = vec![Object::Node(level_2_node().into()), Object::Task(level_2_task().into())];
     golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-2.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -322,7 +333,7 @@ fn level_3_messages() {
     let options = assignments(level_3_container_task());
     assert!(wire::encode_assignments(&options, 2).is_err());
     golden.add("container-options", &options, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-3.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -332,7 +343,7 @@ fn level_6_apparmor_profile() {
     let options = assignments(task);
     assert!(wire::encode_assignments(&options, 5).is_err());
     golden.add("apparmor-profile", &options, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/apparmor-level-6.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -351,7 +362,7 @@ fn level_3_delivery() {
     let mut golden = Golden::new(3);
     golden.add("assignments", &response, wire::encode_assignments, wire::decode_assignments);
     golden.add("report", &request, wire::encode_report, wire::decode_report);
-    expect_file!["../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/delivery-level-3.txt"].assert_eq(&golden.text);
     assert_eq!(wire::encode_assignments(&response, 2), wire::encode_assignments(&plain, 2));
 }
 
@@ -402,7 +413,7 @@ fn level_4_messages() {
     let (entry, plain) = (sample::entry(objects), sample::entry(sample::objects()));
     assert_eq!(codec::encode_entry(&entry, 3), codec::encode_entry(&plain, 3));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-4.txt"].assert_eq(&golden.text);
 }
 
 const MOVE_PHASES: [Phase; 7] = [
@@ -453,7 +464,7 @@ fn level_5_messages() {
         let encode = |it: &VolumeMove, _| it.encode().map_err(CodecError::Wire);
         golden.add(&name, &record, encode, |it| VolumeMove::decode(it).map_err(CodecError::Wire));
     }
-    expect_file!["../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-5.txt"].assert_eq(&golden.text);
 }
 
 fn claim_commands() -> Vec<ClaimCommand> {
@@ -504,7 +515,7 @@ fn level_7_messages() {
     });
     let encode = |it: &VolumeRecord, _| it.encode().map_err(CodecError::Wire);
     golden.add("volume", &record, encode, |it| VolumeRecord::decode(it).map_err(CodecError::Wire));
-    expect_file!["../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-7.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -523,7 +534,7 @@ fn level_8_messages() {
     let refused = CodecError::Wire(WireError::Level { needed: 8, supported: 7 });
     assert_eq!(codec::encode_entry(&entry, 7), Err(refused));
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-8.txt"].assert_eq(&golden.text);
 }
 
 const STANDBY_PHASES: [standby::Phase; 5] = {
@@ -569,6 +580,7 @@ fn standby_record(phase: standby::Phase) -> Standby {
         promotion: <_>::default(),
         excluded: Vec::new(),
         history: <_>::default(),
+        request: None,
     }
 }
 
@@ -625,7 +637,7 @@ fn kept_history_messages() {
     };
     let state = LocalState { standby_copies: vec![copy], ..LocalState::default() };
     golden.add("local_state", &state, LocalState::encode, LocalState::decode);
-    expect_test::expect_file!["../../../../tests/data/wire/kept-history-level-14.txt"]
+    expect_test::expect_file!["../../../../../tests/data/wire/kept-history-level-14.txt"]
         .assert_eq(&golden.text);
 }
 
@@ -671,7 +683,7 @@ fn level_9_messages() {
     let sent = Assignments { claims, ..assignments(sample::task()) };
     assert_eq!(wire::encode_assignments(&sent, 8), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-9.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -689,7 +701,7 @@ fn level_10_messages() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 10, supported: 9 }));
     assert_eq!(codec::encode_entry(&entry, 9), refused);
     golden.add("entry", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/messages-level-10.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-10.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -701,7 +713,7 @@ fn level_14_files_of_the_containers_user() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 14, supported: 13 }));
     assert_eq!(wire::encode_assignments(&sent, 13), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/file-owner-level-14.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/file-owner-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -713,7 +725,7 @@ fn level_14_egress_restriction() {
     let refused = Err(CodecError::Wire(WireError::Level { needed: 14, supported: 13 }));
     assert_eq!(wire::encode_assignments(&sent, 13), refused);
     golden.add("assignments", &sent, wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/egress-level-14.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/egress-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -790,7 +802,7 @@ fn level_11_messages() {
         ..sample::task()
     };
     golden.add("container", &assignments(task), wire::encode_assignments, wire::decode_assignments);
-    expect_file!["../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-11.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -824,7 +836,7 @@ fn level_12_messages() {
         wire::encode_command(&request, 11).unwrap()
     });
     assert_eq!(cancel, plain, "an older leader gets no kind");
-    expect_file!["../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-12.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -834,7 +846,7 @@ fn data_guards_need_level_14() {
     service.spec.data_guards = DataGuards { stays_with_volumes: true, fences_shared_storage: true };
     let entry = sample::entry(vec![Object::Service(Box::new(service)); 2]);
     golden.add("data-guards", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/data-guards-level-14.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/data-guards-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -852,7 +864,7 @@ fn level_14_has_fields_instead_of_labels() {
     golden.add("entry", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
     let annotations = Annotations { version_of: "key".to_owned(), ..Annotations::default() };
     golden.add_command(Command::LabelSecret { id: SecretId::new(5), version: 300, annotations });
-    expect_file!["../../../../tests/data/wire/typed-state-level-14.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/typed-state-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -865,7 +877,7 @@ fn level_14_restart_policy() {
     exited.status.is_final_exit = true;
     let entry = sample::entry([task, exited].map(|it| Object::Task(Box::new(it))).into());
     golden.add("final_exit", &entry, codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/restart-level-14.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/restart-level-14.txt"].assert_eq(&golden.text);
 }
 
 #[test]
@@ -877,5 +889,5 @@ fn level_13_messages() {
     node.description.provisional = Some(3);
     let objects = vec![Object::Cluster(Box::new(cluster)), Object::Node(Box::new(node))];
     golden.add("site", &sample::entry(objects), codec::encode_entry, codec::decode_entry);
-    expect_file!["../../../../tests/data/wire/messages-level-13.txt"].assert_eq(&golden.text);
+    expect_file!["../../../../../tests/data/wire/messages-level-13.txt"].assert_eq(&golden.text);
 }
