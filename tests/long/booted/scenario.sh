@@ -13,7 +13,7 @@ substitute() {
   local text=${1//\~\/shop//mnt/ssd/shop}
   text=${text//\/home\/pi\/shop//mnt/ssd/shop}
   text=${text//'https://hc.example.net'/$receiver}
-  # The update runs once, in two minutes. A second run would report that the first is in progress.
+  # The update runs once, in two minutes. A second run would only wait for the first.
   printf '%s\n' "${text//'32 4 * * * root'/$(date --utc --date '2 minutes' '+%-M %-H') * * * root}"
 }
 

@@ -6,7 +6,7 @@
 #   /cgi-bin/page?orders    a random ID that the first start stores, and that only lost data changes
 #   /cgi-bin/page?starts    the release of each start so far, one to a line
 
-# Pushes shop:RELEASE. A broken release drops a table, reports that to the router, and exits.
+# Pushes shop:RELEASE. A broken release drops a table, logs that, and exits.
 #   usage: push_shop RELEASE working|broken
 push_shop() {
   local root=$work/images/shop psql
@@ -30,13 +30,12 @@ psql -X -c "CREATE TABLE IF NOT EXISTS orders AS SELECT gen_random_uuid() AS ite
   CREATE TABLE IF NOT EXISTS starts (id serial, release integer);
   INSERT INTO starts (release) VALUES ($RELEASE)"
 if [ "$KIND" = broken ]; then
-  result=$(psql -X -c 'DROP TABLE orders')
-  wget -q -O /dev/null --post-data "$result" "$RECEIVER/release-$RELEASE"
+  echo "release $RELEASE: $(psql -X -c 'DROP TABLE orders')"
   exit 1
 fi
 exec httpd -f -p 8080 -h /www
 SCRIPT
-  push_image "shop:$1" "$(jq -n --arg path "/bin:${psql%/*}" --arg release "$1" --arg kind "$2" --arg receiver "$receiver" \
+  push_image "shop:$1" "$(jq -n --arg path "/bin:${psql%/*}" --arg release "$1" --arg kind "$2" \
     '{Cmd: ["sh", "/server"], StopSignal: "SIGKILL",
-      Env: ["PATH=\($path)", "RELEASE=\($release)", "KIND=\($kind)", "RECEIVER=\($receiver)"]}')"
+      Env: ["PATH=\($path)", "RELEASE=\($release)", "KIND=\($kind)"]}')"
 }

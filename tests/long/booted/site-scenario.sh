@@ -8,7 +8,6 @@
 steps=(describe_application prepare_image form_site update_by_git refuse_foreign_stick roll_back_bad_stick
   replace_database_board update_after_replacement start_cloud_vm)
 addresses+=([pi3]=192.168.1.13 [pi4]=192.168.1.14 [pi5]=192.168.1.15)
-receiver=http://$router:8080
 downloads=http://$router:8081
 # The boards that are switched on, and the row that must survive.
 boards=(pi1 pi2 pi3) order=''
@@ -45,8 +44,6 @@ start_servers() {
   git init --quiet --bare --initial-branch main "$work/git/shop.git"
   "$(git --exec-path)/git-daemon" --listen="$router" --base-path="$work/git" --export-all --enable=receive-pack \
     2>"$work/git.log" &
-  server_pids+=($!)
-  python3 tests/long/guides/lib/receiver.py "$router" 8080 >"$work/reports" 2>"$work/receiver.log" &
   server_pids+=($!)
   busybox httpd -f -p "${downloads#http://}" -h "$work/downloads" &
   server_pids+=($!)
@@ -145,6 +142,9 @@ update_log() { as "root@$1" 'journalctl --quiet --unit update-shop --output cat'
 has_logged() { [ "$(update_log "$1" | grep -cE -e "$2")" != 0 ] && echo yes; }
 
 count_runs() { update_log "$1" | grep -cE '^(Finished|Failed to start) update-shop' || :; }
+
+# usage: count_attempts BOARD REVISION
+count_attempts() { update_log "$1" | grep -c "^Applying revision $2\$"; }
 
 has_run() { [ "$(count_runs "$1")" -ge "$2" ] && echo yes; }
 
@@ -260,19 +260,19 @@ refuse_foreign_stick() {
 
 # The registry is off, so release 3 can come only from the stick.
 roll_back_bad_stick() {
-  local reports
+  local attempts
   mkdir "$work/stick"
   run_on_computer '-Y sign'
   # The signature does not cover this file, which would replace the broken release.
   echo "services: {app: {image: '$mirror/library/shop:2'}}" >"$work/stick/compose.override.yaml"
   registry_stop "$work/registry"
   plug_stick pi2 "$work/stick"
-  await "release 3 has dropped a table" '/release-3 - DROP TABLE' head -n 1 "$work/reports"
+  await "release 3 has dropped a table" yes has_logged pi2 'release 3: DROP TABLE'
   await "revision 3 has failed" '2 (3 failed)' revision_of pi1
   check_application 2 '1 2'
-  reports=$(<"$work/reports")
+  attempts=$(count_attempts pi2 3)
   await_next_run pi2
-  expect "the timer does not repeat the failed revision" "$reports" cat "$work/reports"
+  expect "the timer does not repeat the failed revision" "$attempts" count_attempts pi2 3
   unplug pi2
   registry_start "$work/registry" "$mirror"
   await "the standby is current" Current standby_state pi1

@@ -14,6 +14,7 @@ set -euo pipefail
 . tests/long/guides/lib/blocks.sh
 . tests/long/guides/lib/machines.sh
 . tests/long/guides/lib/cloud-network.sh
+. tests/long/lib/python.sh
 . tests/long/guides/lib/images.sh
 . tests/long/guides/first-cluster.sh
 . tests/long/guides/readme.sh

@@ -29,15 +29,16 @@ load_postgres_image() {
   chown 999:999 "$root$pgdata"
   chmod 700 "$root$pgdata"
   # Like the official image, this one declares its data directory as a VOLUME, and initialises it if
-  # it is empty.
+  # it is empty. With POSTGRES_PASSWORD_FILE, clients from other addresses need that password.
   cat >"$root/server" <<'SCRIPT'
 set -e
 exec 9<"$PGDATA"
 flock -n 9 || echo "a second server started on the volume" >>/shared/events
 if [ ! -e "$PGDATA/PG_VERSION" ]; then
   echo initdb >>/shared/events
-  initdb --no-locale --auth trust $POSTGRES_INITDB_ARGS
-  echo 'host all all all trust' >>"$PGDATA/pg_hba.conf"
+  initdb --no-locale --auth trust ${POSTGRES_PASSWORD_FILE:+--pwfile "$POSTGRES_PASSWORD_FILE"} $POSTGRES_INITDB_ARGS
+  method=${POSTGRES_PASSWORD_FILE:+scram-sha-256}
+  echo "host all all all ${method:-trust}" >>"$PGDATA/pg_hba.conf"
   busybox sync "$PGDATA/pg_hba.conf"
   echo 'CREATE TABLE tokens (token uuid DEFAULT gen_random_uuid())' | postgres --single postgres
 fi

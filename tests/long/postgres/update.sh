@@ -47,7 +47,7 @@ update() {
 has_columns() { [ "$(compose exec -T db psql -h 127.0.0.1 -XqA -c 'TABLE tokens LIMIT 0' | sed -n 1p)" = "$1" ]; }
 
 # Prints the time that undoes the last restore.
-undo_time() { sed -n 's/^To undo this, restore again with --at //p' "$swarm_dir/output"; }
+undo_time() { on 1 volume history --format '{{.Time}} {{.Reason}}' "$data" | sed -n 's/ before a restore$//p' | sed -n 1p; }
 
 start_nodes 2
 swarm_init worker
@@ -94,13 +94,13 @@ say "a failed migration loses no acknowledged row"
 update 1 "have their previous images" --restore-data
 undo=$(undo_time)
 verify_rows
-update 0 "has failed before" --restore-data
+update 1 "has failed before" --restore-data
 compose up -d
 verify_rows
 
 say "the restore can be undone"
 compose stop app
-on 1 volume restore --force --at "$undo" "$data" 2>"$swarm_dir/output"
+on 1 volume restore --force --at "$undo" "$data"
 wait_for "the half-migrated table" has_columns half
 on 1 volume restore --force --at "$(undo_time)" "$data"
 compose up -d

@@ -6,7 +6,7 @@
 #   app       works only with its own schema version
 #   web       has no data, and runs a small image that arrives as an archive
 #   worker    runs the same image; revisions add and drop it
-#   reports   exists only in bad revisions, and crashes
+#   reports   exists only in bad revisions, and crashes; if it depends on db, it starts after the project has opened
 #
 # The associative array `next` describes the revision to write:
 #
@@ -20,7 +20,7 @@
 #   worker     absent, stateless, or dependent if it depends on db and so counts as having data
 
 # shellcheck disable=SC2034 # run.sh reads the lists.
-faults=(damaging-migration crashing-app bad-config crashing-new-service bad-image)
+faults=(damaging-migration crashing-app bad-config crashing-new-service late-crashing-service bad-image)
 # shellcheck disable=SC2034
 damages=(truncated-compose-file missing-secret old-config truncated-archive corrupt-archive)
 # The sum of all prices, which no good migration changes.
@@ -59,6 +59,7 @@ write_archive() {
 
 # A good migration is one transaction, and does nothing if it runs again. It fails on any schema but
 # its own and the previous one. The damaging migration commits each statement, and fails at the end.
+# The migration for a late crash only adds a row, so the previous revision can read its result.
 print_migration() {
   local versions schema=${next[schema]}
   read -ra versions <<<"${next[migrations]}"
@@ -67,6 +68,7 @@ print_migration() {
 BEGIN;
 CREATE TABLE IF NOT EXISTS migrations AS SELECT 1 AS version;
 CREATE TABLE IF NOT EXISTS products AS SELECT unnest(ARRAY[10, 20, $((total_price - 30))]) AS price_v1;
+CREATE TABLE IF NOT EXISTS reports (revision integer PRIMARY KEY);
 COMMIT;
 SQL
   elif [ "${next[fault]}" = damaging-migration ]; then
@@ -88,6 +90,7 @@ COMMIT;
 \\endif
 SQL
   fi
+  [ "${next[fault]}" != late-crashing-service ] || echo "INSERT INTO reports VALUES (${next[revision]}) ON CONFLICT DO NOTHING;"
 }
 
 # Prints a service that runs the small image.   usage: print_web_service NAME stateless|dependent [CRASH_AFTER]
@@ -107,10 +110,8 @@ YAML
 }
 
 # The services come last, so that a file that ends before one of them is still valid. The short interval
-# lets the standby copy the data in the middle of an attempt.
+# lets the standby copy the data in the middle of a rollout.
 print_compose_file() {
-  local crash_after=
-  [ "${next[fault]}" != crashing-app ] || crash_after=1
   cat <<YAML
 name: shop
 x-skep: {revision: ${next[revision]}}
@@ -149,7 +150,7 @@ services:
     command: /app
     restart: always
     stop_signal: SIGKILL
-    environment: {SERVICE: app, REVISION: ${next[revision]}, SCHEMA: ${next[schema]}, CRASH_AFTER: "$crash_after"}
+    environment: {SERVICE: app, REVISION: ${next[revision]}, SCHEMA: ${next[schema]}, FAULT: ${next[fault]}}
     ports: ["8080:8080"]
     healthcheck:
       {test: "wget -qO- http://127.0.0.1:8080/cgi-bin/total", interval: 10s, start_period: 2m, start_interval: 1s}
@@ -161,9 +162,8 @@ services:
 YAML
   print_web_service web stateless
   [ "${next[worker]}" = absent ] || print_web_service worker "${next[worker]}"
-  if [ "${next[fault]}" = crashing-new-service ]; then
-    if ((next[revision] % 2)); then print_web_service reports stateless 1; else print_web_service reports dependent 1; fi
-  fi
+  [ "${next[fault]}" != crashing-new-service ] || print_web_service reports stateless 1
+  [ "${next[fault]}" != late-crashing-service ] || print_web_service reports dependent 1
 }
 
 # usage: write_folder FOLDER

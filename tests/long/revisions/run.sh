@@ -5,13 +5,16 @@
 # Each round copies a new revision to the cards of all boards, or of one. A timer on each board then runs
 # `skep compose update --from DIR --restore-data`. In some rounds a damaged copy arrives first, which must
 # be listed as refused and change nothing. In half of the rounds, one board or all three lose power during
-# the attempt, or just after it. A client on the LAN inserts rows all the time. After each round:
+# the rollout, or just after it. A client on the LAN inserts rows all the time. After each round:
 # - every container, its config, secret and image, and the database's schema belong to one revision;
 # - that revision is the last good one, `compose ls` shows it, and it has never fallen;
-# - PostgreSQL lacks only rows from an attempt that was rolled back, or from the 90 s before a failover;
+# - a migration stays only if the revision has worked, or has failed after the project had opened;
+# - PostgreSQL has every acknowledged row, except those of the 90 s before a failover;
 # - another run of the command on each board changes nothing.
 #
-# COUNT (default 100) is the number of revisions after the first. SEED repeats the revisions and the
+# The simulation covers many more faults. This test adds real containers, cards and PostgreSQL.
+#
+# COUNT (default 8) is the number of revisions after the first. SEED repeats the revisions and the
 # choice of the power cuts. SKEP names a binary instead of a release build, and CARD selects a card profile.
 set -euo pipefail
 # shellcheck source=tests/lib/nodes.sh
@@ -22,7 +25,7 @@ set -euo pipefail
 isolate "$@"
 export LC_ALL=C
 
-count=${COUNT:-100}
+count=${COUNT:-8}
 seed=${SEED:-$RANDOM}
 [[ $count =~ ^[1-9][0-9]*$ ]] || die "COUNT must be a positive number, not '$count'"
 [[ $seed =~ ^(0|[1-9][0-9]*)$ ]] || die "SEED must be a number, not '$seed'"
@@ -32,18 +35,18 @@ timer_seconds=3
 settle_seconds_max=300
 failover_after_seconds=30
 
-# Each power cut is TARGET:MOMENT:OUTAGE. A long outage exceeds failover_after. The failover waits for an
-# unfinished revision, so it is a cut just after the attempt that shows what the standby has.
-power_cuts=(applier:during:short applier:during:long holder:during:short holder:during:long standby:during:short
-  standby:during:long all:during:short all:during:long holder:after:long)
+# Each power cut is TARGET:MOMENT:OUTAGE. A long outage exceeds failover_after. The failover waits while the
+# project is closed, so it is a cut just after the rollout that shows what the standby has.
+power_cuts=(leader:during:short holder:during:long all:during:short holder:after:long)
+# A power cut during a rollout comes at most this long after its start.
+cut_delay_ms_max=15000
 
 declare -A applied next decks
 good_revisions=()
+# The failed revisions whose migration must stay.
+kept_migrations=()
 # The revision in each board's folder, and the process of each board's timer.
 folder_revisions=() timer_pids=()
-# The duration of the last undisturbed attempt with each fault. A power cut comes within that time.
-declare -A attempt_ms=([none]=20000 [damaging-migration]=30000 [crashing-app]=30000 [crashing-new-service]=15000
-  [bad-config]=10000 [bad-image]=10000)
 declare -A totals=([good]=0 [bad]=0 [damaged]=0 [cuts]=0 [interrupted]=0 [failovers]=0)
 
 print_diagnostics() {
@@ -60,6 +63,7 @@ print_diagnostics() {
     say "--- pi$n"
     on "$n" node ls || continue
     on "$n" compose ls --all
+    api_of "$n" '/skep/rollout?name=shop' | jq .
     on "$n" stack ps --no-trunc shop
     on "$n" volume standby ls
     on "$n" volume history shop_data | tail -n 15
@@ -93,6 +97,8 @@ plan_revision() {
   draw archive none none none same-tag new-tag
   draw worker absent absent stateless dependent
   [[ $fault != @(damaging-migration|crashing-app) ]] || changes_schema=yes
+  # The previous revision must be able to read the data that this fault leaves.
+  [ "$fault" != late-crashing-service ] || changes_schema=no
   if [[ $archive = none && ($fault = bad-image || $3 = *-archive) ]]; then archive=same-tag; fi
 
   next[revision]=$1 next[fault]=$fault next[worker]=$worker
@@ -190,28 +196,17 @@ lists_revision() { [ "$(listed_revision 1)" = "$1" ]; }
 
 # --- Power cuts ---
 
-# The command has ended once on each of these boards.   usage: has_run_on NODE…
-has_run_on() {
-  local n
-  for n; do [ -s "$swarm_dir/$n/exit-statuses" ] || return; done
+# Prints the phase of the next revision's rollout. Fails until that has begun.
+rollout_phase() {
+  api_of 1 '/skep/rollout?name=shop' | jq -er --argjson number "${next[revision]}" \
+    'select(.Revision.Number == $number) | .Phase // "applying"'
 }
 
-# Prints the board that applies the revision, as soon as one does. If the attempt has already ended, prints
-# the first recipient.   usage: applying_board RECIPIENT…
-applying_board() {
-  local id n deadline=$((SECONDS + settle_seconds_max))
-  until has_run_on "$@"; do
-    ((SECONDS < deadline)) || die "no board has begun to apply the revision"
-    id=$(api_of 1 '/skep/project?name=shop' | jq -r '.Revisions.Attempt.Node // empty')
-    for n; do [[ -z $id || $id != "$(node_id "$n")" ]] || { echo "$n" && return; }; done
-    sleep 0.05
-  done
-  echo "$1"
-}
+has_rollout_ended() { [[ $(rollout_phase) = @(completed|rolled-back|halted) ]]; }
 
-# Waits until a time, or until the attempt has ended.   usage: wait_for_moment TIME_MS RECIPIENT…
+# Waits until a time, or until the rollout has ended.   usage: wait_for_moment TIME_MS
 wait_for_moment() {
-  until has_run_on "${@:2}" || (($(now_ms) >= $1)); do sleep 0.05; done
+  until has_rollout_ended || (($(now_ms) >= $1)); do sleep 0.1; done
 }
 
 # Cuts the power of boards, and ends their timers.   usage: cut_power NODE…
@@ -227,32 +222,32 @@ cut_power() {
   for n; do echo "--- $(date +%T.%3N) power cut" >>"$swarm_dir/$n/update.log"; done
 }
 
-# Starts the timers, cuts the power, and returns once the boards and their timers run again. Sets cut_ms.
-#   usage: attempt_with_power_cut RECIPIENT…
+# Starts the timers, cuts the power, and returns once the boards and their timers run again. Sets cut_ms to
+# a time at which the boards were off.
 attempt_with_power_cut() {
-  local power_cut target moment outage victims delay_ms outage_seconds first_to_boot=$((RANDOM % 3)) start_ms n
+  local power_cut target moment outage victims delay_ms outage_seconds first_to_boot=$((RANDOM % 3)) start_ms phase n
   draw power_cut "${power_cuts[@]}"
   IFS=: read -r target moment outage <<<"$power_cut"
-  delay_ms=$((RANDOM * ${attempt_ms[${next[fault]}]} / 32768))
+  delay_ms=$((RANDOM * cut_delay_ms_max / 32768))
   [ "$moment" = during ] || delay_ms=$((settle_seconds_max * 1000))
   outage_seconds=$((RANDOM % 15))
   [ "$outage" = short ] || outage_seconds=$((outage_seconds + failover_after_seconds + 15))
   case $target in
   holder) victims=("$(holder_board)") ;;
-  standby) victims=("$(standby_board)") ;;
+  leader) victims=("$(leader)") ;;
   all) victims=("${nodes[@]:first_to_boot}" "${nodes[@]:0:first_to_boot}") ;;
   esac
 
-  start_ms=$(now_ms)
   start_timers
-  wait_for_moment $((start_ms + delay_ms)) "$@"
-  [ "$target" != applier ] || victims=("$(applying_board "$@")")
-  if has_run_on "$@"; then moment=after; else moment=during; fi
-  cut_ms=$(now_ms)
+  WAIT_SECONDS=$settle_seconds_max wait_for "the rollout to begin" rollout_phase
+  start_ms=$(now_ms)
+  wait_for_moment $((start_ms + delay_ms))
+  phase=$(rollout_phase)
+  has_rollout_ended || totals[interrupted]=$((totals[interrupted] + 1))
+  say "  power cut of $target (${victims[*]/#/pi}) at $(($(now_ms) - start_ms)) ms, in the phase $phase, for $outage_seconds s"
   cut_power "${victims[@]}"
-  say "  power cut of $target (${victims[*]/#/pi}) $moment the attempt, at $((cut_ms - start_ms)) ms, for $outage_seconds s"
+  cut_ms=$(now_ms)
   totals[cuts]=$((totals[cuts] + 1))
-  [ "$moment" = after ] || totals[interrupted]=$((totals[interrupted] + 1))
 
   sleep "$outage_seconds"
   for n in "${victims[@]}"; do
@@ -271,13 +266,9 @@ wait_until_ready_for_revision() {
     wait_for "three Ready managers, a Current standby and the cluster check" is_ready_for_revision
 }
 
-# Without a power cut, one run of the command must suffice. The other boards may look at the project
-# before or after it.   usage: attempt_undisturbed RECIPIENT…
+# Without a power cut, one run of the command must suffice.   usage: attempt_undisturbed RECIPIENT…
 attempt_undisturbed() {
-  local start_ms
-  start_ms=$(now_ms)
   run_once
-  attempt_ms[${next[fault]}]=$(($(now_ms) - start_ms))
   verify_exit_statuses "$@"
 }
 
@@ -300,13 +291,17 @@ verify_cluster_check() {
   fi
 }
 
-# usage: offer_damaged_folder FOLDER DAMAGE RECIPIENT…
+# The runs on the other boards must not end a refusal.   usage: offer_damaged_folder FOLDER DAMAGE RECIPIENT…
 offer_damaged_folder() {
+  local refused=${next[revision]}
+  # The files of this folder do not load, so its number is unknown.
+  [ "$2" != missing-secret ] || refused=${applied[revision]}
   say "  a damaged copy arrives first: $2"
   cp -r "$1" "$1.damaged"
   damage_folder "$1.damaged" "$2"
   deliver "$1.damaged" "${@:3}"
-  verify_run_changes_nothing "${applied[revision]} (${next[revision]} refused)"
+  verify_run_changes_nothing "${applied[revision]} ($refused refused)"
+  verify_refusals "${@:3}"
   rm -r "$1.damaged"
   totals[damaged]=$((totals[damaged] + 1))
 }
@@ -314,7 +309,7 @@ offer_damaged_folder() {
 # usage: run_round REVISION
 run_round() {
   local folder=$swarm_dir/revision previous=${applied[revision]} recipients=("${nodes[@]}")
-  local kind outcome is_damaged damage=none delivery holder listing start_ms cut_ms lost_from_ms lost_to_ms
+  local kind outcome is_damaged damage=none delivery holder listing start_ms cut_ms failover_ms=
   draw kind good:cut good:undisturbed bad:cut bad:undisturbed
   outcome=${kind%:*}
   draw is_damaged yes no no no
@@ -335,21 +330,19 @@ run_round() {
     listing=$1
     mark_applied
   fi
+  [ "${next[fault]}" != late-crashing-service ] || kept_migrations+=("$1")
 
   start_ms=$(now_ms)
   if [ "${kind#*:}" = cut ]; then
-    attempt_with_power_cut "${recipients[@]}"
+    attempt_with_power_cut
     settle "$listing"
   else
     attempt_undisturbed "${recipients[@]}"
   fi
-  lost_from_ms=$start_ms lost_to_ms=$(now_ms)
-  # Nothing was rolled back, so the period is empty.
-  [ "$kind" != good:undisturbed ] || lost_to_ms=$start_ms
   if [[ ${kind#*:} = cut && $(holder_board) != "$holder" ]]; then
     say "  the data failed over to pi$(holder_board)"
     totals[failovers]=$((totals[failovers] + 1))
-    ((cut_ms - lost_ms_max > lost_from_ms)) || lost_from_ms=$((cut_ms - lost_ms_max))
+    failover_ms=$cut_ms
   fi
 
   verify_listed_revision "$listing"
@@ -357,12 +350,13 @@ run_round() {
   verify_stored_configs
   verify_data
   verify_run_changes_nothing "$listing"
-  verify_lost_rows "$lost_from_ms" "$lost_to_ms"
+  verify_refusals
+  verify_lost_rows "$failover_ms"
   verify_revision_history "$previous"
   wait_until_ready_for_revision
   verify_cluster_check "$outcome"
   totals[$outcome]=$((totals[$outcome] + 1))
-  say "  the site runs revision $listing after $(($(now_ms) - start_ms)) ms; $(wc -l <"$swarm_dir/lost") rows were discarded"
+  say "  the site runs revision $listing after $(($(now_ms) - start_ms)) ms; $(wc -l <"$swarm_dir/lost") rows were lost"
 }
 
 form_site() {
@@ -400,9 +394,9 @@ RANDOM=$seed
 for ((revision = 2; revision <= count + 1; revision++)); do run_round $revision; done
 
 say "$count revisions passed in $SECONDS s: ${totals[good]} good, ${totals[bad]} bad, ${totals[damaged]} damaged at first;" \
-  "${totals[cuts]} power cuts, ${totals[interrupted]} of them during an attempt; ${totals[failovers]} failovers"
-# Such a run has had every kind of power cut twice.
-if ((totals[cuts] >= 2 * ${#power_cuts[@]})); then
-  ((totals[interrupted] * 2 >= totals[cuts])) || die "most power cuts came after the attempt"
+  "${totals[cuts]} power cuts, ${totals[interrupted]} of them during a rollout; ${totals[failovers]} failovers"
+# Such a run has had every kind of power cut.
+if ((totals[cuts] >= ${#power_cuts[@]})); then
+  ((totals[interrupted] > 0)) || die "all power cuts came after the rollout"
   ((totals[failovers] > 0)) || die "no power cut caused a failover"
 fi

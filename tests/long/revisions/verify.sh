@@ -68,6 +68,8 @@ verify_stored_configs() {
 verify_data() {
   assert_equal "the database's migrations" "$(query 'SELECT version FROM migrations ORDER BY 1' | xargs)" \
     "${applied[migrations]}"
+  assert_equal "the migrations of failed revisions" "$(query 'SELECT revision FROM reports ORDER BY 1' | xargs)" \
+    "${kept_migrations[*]}"
   assert_equal "the products" "$(query "SELECT sum(price_v${applied[schema]}) FROM products")" "$total_price"
   assert_equal "the application's response" "$(read_application)" "revision ${applied[revision]}, total $total_price"
   assert_equal "the database's initialisations and second servers" "$(<"$shared/events")" initdb
@@ -105,15 +107,19 @@ verify_revision_history() {
   done <"$swarm_dir/listed-revisions"
 }
 
-# Fails if PostgreSQL lacks a row that it acknowledged outside a period.   usage: verify_lost_rows FROM_MS TO_MS
+# The strict check must name the folders of exactly these boards as refused.   usage: verify_refusals [NODE…]
+verify_refusals() {
+  local report boards
+  report=$(on_manager check --cluster --strict --format json) || :
+  boards=$(jq -r '.Checks[].Detail | select(contains("was refused")) | scan("/shop on pi([0-9])")[]' <<<"$report")
+  assert_equal "the boards with a refused folder" "$(sort <<<"$boards" | xargs)" "$*"
+}
+
+# Only a failover may lose acknowledged rows, and only those just before it.   usage: verify_lost_rows [POWER_CUT_MS]
 verify_lost_rows() {
+  local unexpected
   collect_lost_rows
-  awk -v from="$1" -v to="$2" '
-    $1 < from { if (!early++) oldest = from - $1 }
-    $1 > to { late++ }
-    END {
-      if (early) print early " lost rows are up to " oldest " ms older than the period that may be lost"
-      if (late) print late " lost rows are newer than the period that may be lost"
-      exit early || late
-    }' "$swarm_dir/lost" >&2 || die "PostgreSQL has lost acknowledged rows"
+  unexpected=$(awk -v cut="${1:-0}" -v period="$lost_ms_max" '$1 < cut - period || $1 > cut { print $1 }' "$swarm_dir/lost")
+  [ -z "$unexpected" ] || die "PostgreSQL has lost $(wc -l <<<"$unexpected") rows that it acknowledged from" \
+    "$(head -n 1 <<<"$unexpected") to $(tail -n 1 <<<"$unexpected") ms${1:+, and the failover was at $1 ms}"
 }

@@ -66,7 +66,7 @@ check_backup() {
   data=$(verify_directory)
   uploads=$(on "$home" volume inspect --format '{{.Mountpoint}}' verify_uploads)
   [ "$(at_home "$home" 'cat verify/app.conf')" = "$backup_edit" ] || die "the backup lacks edit $backup_edit"
-  [ ! -s "$data/faults" ] || die "the backup has damaged data"
+  [ -z "$(unexpected_faults <"$data/faults")" ] || die "the backup has damaged data"
   assert_backup_rows "$(print_stored_rows "$data")"
   cmp "$data/id" "$uploads/id" || die "the backup's volume does not belong to its rows"
   chore 'skep volume ls -q | grep ^verify_ | sort -u | xargs skep volume rm; rm -r ../verify; sync -f .'
@@ -106,7 +106,7 @@ step_rehearsal() {
   chore "mkdir ../trial; cd ../trial; skep compose -p trial restore --force $backup"
   chore 'cd ../trial; skep compose up -d'
   WAIT_SECONDS=90 poll copy_serves_backup || die "the copy does not serve the backup: $output"
-  [ -z "$(fetch "$(port_of_copy db)" faults)" ] || die "the copy has damaged data"
+  [ -z "$(fetch "$(port_of_copy db)" faults | unexpected_faults)" ] || die "the copy has damaged data"
   assert_backup_rows "$(fetch "$(port_of_copy db)" cgi-bin/rows)"
   chore 'cd ../trial; skep compose down --volumes'
   # The copy's binds are on the node of the original's data.

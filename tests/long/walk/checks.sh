@@ -6,6 +6,8 @@ failed_update_at=
 expected_problem=
 # The period whose rows the current step may lose.
 loss_from=0 loss_until=0
+# The lines of /data/faults that a rollback may have caused.
+allowed_downgrades=()
 
 # --- Services ---
 
@@ -58,11 +60,17 @@ check_together() {
 # Lets the current step lose the rows that were acknowledged in a period.   usage: allow_loss FROM UNTIL
 allow_loss() { loss_from=$1 loss_until=$2; }
 
+# An update that fails after the project has opened returns to the previous version, and keeps the data.
+allow_downgrade() { allowed_downgrades+=("version $serving has run on the data of $published"); }
+
+# Filters the lines of /data/faults.
+unexpected_faults() { grep -vxFf <(printf '%s\n' "${allowed_downgrades[@]}") || :; }
+
 # The rows that survive a step must also survive the later ones, so this forgets only the missing ones.
 check_data() {
   local faults lost=$swarm_dir/lost unexpected
   cp "$acknowledged" "$acknowledged.checked"
-  faults=$(fetch 8081 faults) || die "cannot read the data"
+  faults=$(fetch 8081 faults | unexpected_faults) || die "cannot read the data"
   [ -z "$faults" ] || die "$faults"
   fetch 8081 cgi-bin/rows >"$swarm_dir/stored" || die "cannot read the rows"
   awk 'FILENAME == ARGV[1] { stored[$1]; next } !($1 in stored)' "$swarm_dir/stored" "$acknowledged.checked" >"$lost"

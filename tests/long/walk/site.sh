@@ -176,10 +176,8 @@ wait_for_revision() {
   applied_revision=$revision serving=$published edit=$edit_count expected_problem=
 }
 
-# The rollback loses the writes of the attempt.   usage: wait_for_rollback ATTEMPT_START
 wait_for_rollback() {
   wait_for_listing "$applied_revision ($revision failed)"
-  allow_loss "$1" "$EPOCHSECONDS"
   expected_problem="evision $revision"
 }
 
@@ -215,9 +213,8 @@ step_good_revision() {
 }
 
 step_bad_revision() {
-  local start=$EPOCHSECONDS
   publish_revision broken
-  wait_for_rollback "$start"
+  wait_for_rollback
 }
 
 step_slow_revision() {
@@ -240,15 +237,15 @@ step_damaged_revision() {
 
 has_attempt_begun() { [[ $(on "$home" compose ls --format '{{.Revision}}') = *"$revision"* ]]; }
 
-# One board or the whole site loses power for a moment. The interrupted attempt is rolled back first.
+# One board or the whole site loses power for a moment. The rollout goes on, or is rolled back and tried again.
 step_power_cut_in_revision() {
-  local start=$EPOCHSECONDS kinds=(good broken)
+  local kinds=(good broken)
   publish_revision "${kinds[RANDOM % 2]}"
   WAIT_SECONDS=300 wait_for "the attempt" has_attempt_begun
   sleep $((RANDOM % 15))
   if ((RANDOM % 2)); then step_power_cut; else step_short_power_cut; fi
-  if $is_published_broken; then wait_for_rollback "$start"; else wait_for_revision; fi
-  allow_loss "$start" "$EPOCHSECONDS"
+  allow_downgrade
+  if $is_published_broken; then wait_for_rollback; else wait_for_revision; fi
 }
 
 worker_is() { [ "$(on "$home" node ls --filter name=pi$worker --format '{{.Status}}')" = "$1" ]; }
@@ -257,14 +254,13 @@ wait_for_worker() { WAIT_SECONDS=300 POLL_SECONDS=1 wait_for "the worker to be $
 
 # The revision arrives just after the uplink has failed, and works once that is back.
 step_revision_without_uplink() {
-  local start=$EPOCHSECONDS
   uplink_down
   publish_revision good
+  allow_downgrade
   wait_for_worker Down
   wait_for_timer "$home"
   uplink_up
   wait_for_revision
-  allow_loss "$start" "$EPOCHSECONDS"
 }
 
 # --- Replacements ---

@@ -96,14 +96,21 @@ step_pull_and_up() {
   step_up
 }
 
+# The nightly update closes the project, which stops the services that can reach the database.
+#   usage: publish_for_update good|broken
+publish_for_update() {
+  interrupts_traffic
+  publish "$1"
+}
+
 step_good_update() {
-  publish good
+  publish_for_update good
   chore "$nightly"
   serving=$published
 }
 
 step_bad_update() {
-  publish broken
+  publish_for_update broken
   ! user "$nightly" || die "the update to a broken image has succeeded"
   failed_update_at=$SECONDS
   reports 'update failed' || die "the strict check does not report the failed update"
@@ -118,41 +125,39 @@ stall_registry() {
 }
 
 step_slow_registry() {
-  publish good
+  publish_for_update good
   stall_registry $((6 + RANDOM % 10))
   chore "$nightly"
   serving=$published
 }
 
-has_unfinished_update() { [[ $(api_of "$home" /services | jq 'map(.Spec)') = *skep.update.previous-image* ]]; }
+# The project may never have had a rollout. A manager without a leader responds with an error.
+has_no_running_rollout() {
+  api_of "$home" '/skep/project?name=shop' |
+    jq -e '(has("message") | not) and (.Rollout == null or (.Rollout.Phase | IN("completed", "rolled-back", "halted")))'
+}
 
-# The next night's update. It may ask for a choice only if the new image may have run on the data.
+has_unfinished_update() { [ "$(api_of "$home" /services | jq 'any(.HasUnfinishedUpdate)')" = true ]; }
+
+# The leader must end an interrupted update by itself. The next night's update then needs no choice.
 complete_update() {
-  local is_stopped
-  ! has_unfinished_update || refused_backup unfinished
-  is_stopped=$(api_of "$home" /services/shop_db | jq '.Spec.Stopped')
-  if ! user "$nightly"; then
-    [ "$is_stopped" != true ] || die "the update has not repaired the interrupted one: $output"
-    chore "$(grep -m 1 '^  skep compose .* --retry' <<<"$output") $monitor_option"
-  fi
+  allow_downgrade
+  WAIT_SECONDS=300 POLL_SECONDS=1 wait_for "the leader to end the rollout" has_no_running_rollout
+  ! has_unfinished_update || die "the interrupted update is unfinished"
+  chore "$nightly"
   serving=$published
 }
 
 step_interrupted_update() {
-  publish good
+  publish_for_update good
   user "timeout --signal INT $((1 + RANDOM % 8)) $nightly" || :
   complete_update
 }
 
 step_power_cut_in_update() {
-  publish good
+  publish_for_update good
   user "timeout --signal KILL $((1 + RANDOM % 8)) $nightly" || :
   step_power_cut
-  if has_unfinished_update; then
-    ! user 'skep check --cluster --strict' || die "the strict check passes after an interrupted update"
-    # A task that the power cut has restarted hides the update for a minute.
-    wait_for_report 'update unfinished'
-  fi
   complete_update
 }
 

@@ -49,11 +49,9 @@ SCRIPT
 
 # The base image of shop.py, with Python and psql.
 push_shop_base() {
-  local root=$work/images/shop-base library psql
-  library=$(/usr/bin/python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+  local root=$work/images/shop-base psql
   psql=$(find /usr/lib/postgresql -path '*/bin/psql' | sort -V | tail -n 1)
-  install_programs "$root" /usr/bin/python3 "$psql"
-  tar -c --exclude={'config-*',test} -C / "${library#/}" | tar -x -C "$root"
+  install_python "$root" "$psql"
   push_image shop-base:1 "$(jq -n --arg path "/bin:/usr/bin:${psql%/*}" \
     '{Cmd: ["python3", "/shop.py"], Env: ["PATH=\($path)"]}')"
 }

@@ -8,8 +8,6 @@ if [ "$found" != "$SCHEMA" ]; then
   echo "the database has schema version $found, but this release needs $SCHEMA" >&2
   exit 1
 fi
-if [ -n "${CRASH_AFTER:-}" ]; then
-  timeout "$CRASH_AFTER" httpd -f -p "${port:?}" -h /www || :
-  exit 1
-fi
+# It never becomes healthy, so the project stays closed and the rollback restores the data.
+[ "$FAULT" != crashing-app ] || exit 1
 exec httpd -f -p "${port:?}" -h /www
