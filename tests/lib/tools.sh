@@ -194,7 +194,7 @@ need_test_tools() {
   need_packages make:make setcap:libcap2-bin /usr/bin/sqlite3:sqlite3 avahi-daemon:avahi-daemon \
     strace:strace curl:curl wrk:wrk skopeo:skopeo umoci:umoci buildah:buildah \
     docker-registry:docker-registry openssl:openssl \
-    dnsmasq:dnsmasq-base openvpn:openvpn mkfs.ext4:e2fsprogs losetup:mount mkntfs:ntfs-3g \
+    dnsmasq:dnsmasq-base openvpn:openvpn mkfs.ext4:e2fsprogs debugfs:e2fsprogs losetup:mount mkntfs:ntfs-3g \
     dig:bind9-dnsutils htpasswd:apache2-utils prlimit:util-linux \
     iptables-legacy:iptables bsdtar:libarchive-tools zstd:zstd python3:python3 strip:binutils
   [ -e /usr/share/zoneinfo/Asia/Tokyo ] || apt_get tzdata

@@ -1,15 +1,20 @@
 //! The steps that a release gets. The simulation checks what they do under faults.
 
 use expect_test::{Expect, expect};
-use skep_base::time::Time;
+use skep_base::time::{Time, Wall};
 use skep_model::dependency::{Condition, Dependency};
 use skep_model::label;
 use skep_model::name::Name;
 use skep_model::object::Object;
-use skep_model::rollout::{Change, Options, Plan, Request, RolloutCommand, Step, Target};
+use skep_model::rollout::{
+    Cause, Change, Failure, LEVEL, Options, Phase, Plan, Point, Request, Rollout, RolloutCommand,
+    Step, Target,
+};
 use skep_model::service::{RestartCondition, Service, ServiceSpec};
+use skep_model::volume_move::EPOCH_SHIFT;
 
-use super::execute;
+use super::advance::Run;
+use super::{Watch, execute};
 use crate::command::CommandError;
 use crate::data::Catalog;
 use crate::fixture;
@@ -37,10 +42,20 @@ fn spec(key: &str, image: &str) -> ServiceSpec {
 }
 
 fn start(changed: &[&str], restore_data: bool, previous: u64) -> Result<Vec<Step>, CommandError> {
+    start_beside(Vec::new(), changed, restore_data, previous)
+}
+
+fn start_beside(
+    mut objects: Vec<Object>,
+    changed: &[&str],
+    restore_data: bool,
+    previous: u64,
+) -> Result<Vec<Step>, CommandError> {
     let keys = ["db", "cache", "migrate", "app", "worker"];
     let service = |(key, id)| Service { spec: spec(key, "old"), ..fixture::service(id, "any") };
     let services = keys.into_iter().zip(1..).map(service);
-    let store = fixture::store(services.map(|it| Object::Service(Box::new(it))).collect());
+    objects.extend(services.map(|it| Object::Service(Box::new(it))));
+    let store = fixture::store(objects);
     let change = |key: &&str| {
         let new = spec(key.trim_start_matches('-'), "new");
         Change {
@@ -152,4 +167,55 @@ fn only_a_possible_migration_with_restore_data_closes_the_project() {
 #[test]
 fn a_plan_that_follows_another_rollout_is_refused() {
     assert_eq!(start(&["app"], true, 7), Err(CommandError::OutOfSequence));
+}
+
+#[test]
+fn a_node_without_gates_prevents_only_a_closure() {
+    for (level, restore_data, is_accepted) in
+        [(LEVEL, true, true), (LEVEL - 1, false, true), (LEVEL - 1, true, false)]
+    {
+        let mut node = fixture::node(1);
+        node.description.feature_level = Some(level);
+        let result = start_beside(vec![Object::Node(Box::new(node))], &["app"], restore_data, 0);
+        assert_eq!(result.is_ok(), is_accepted, "level {level}: {result:?}");
+    }
+}
+
+#[test]
+fn a_failure_restores_the_data_only_if_no_client_can_have_written() {
+    let cluster = fixture::cluster(5);
+    let closure = |epoch: u64| Some((epoch << EPOCH_SHIFT) | 1);
+    let closed = Rollout {
+        options: Options { restore_data: true, ..Options::default() },
+        closure: closure(cluster.epoch),
+        points: vec![Point { standby: 1, number: Some(1), time: Wall(1) }],
+        are_points_exact: true,
+        may_have_migrated: true,
+        ..Rollout::default()
+    };
+    let edited = |edit: &dyn Fn(&mut Rollout)| {
+        let mut rollout = closed.clone();
+        edit(&mut rollout);
+        rollout
+    };
+    let cases = [
+        ("closed", closed.clone(), (Phase::RollingBack, true)),
+        ("opened", edited(&|it| it.are_points_exact = false), (Phase::RollingBack, false)),
+        ("not migrated", edited(&|it| it.may_have_migrated = false), (Phase::RollingBack, false)),
+        ("after a halt", edited(&|it| it.follows_migration = true), (Phase::Halting, false)),
+        (
+            "after a takeover",
+            edited(&|it| it.closure = closure(cluster.epoch + 1)),
+            (Phase::RollingBack, false),
+        ),
+    ];
+    let store = fixture::store(vec![Object::Cluster(Box::new(cluster))]);
+    let (catalog, plan) = (&Catalog::new(&store, None), &Plan::default());
+    for (name, rollout, expected) in &cases {
+        let run = Run { catalog, now: Time(0), rollout, plan, watch: &mut Watch::default() };
+        let problem = "unhealthy".into();
+        let next = run.fail(Failure { cause: Cause::Fault, problem, service: None, task: None });
+        let restores_data = next.plan.unwrap().steps.contains(&Step::Restore(0));
+        assert_eq!((next.rollout.phase, restores_data), *expected, "{name}");
+    }
 }

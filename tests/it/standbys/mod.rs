@@ -9,6 +9,7 @@ mod deploy_rounds;
 mod destinations;
 pub(crate) mod interruptions;
 mod kept_history;
+mod lost_times;
 mod old_card;
 mod planned;
 pub(crate) mod project_commands;
