@@ -87,7 +87,8 @@ pub(crate) fn check_deploy(
             wanted.number
         ))
         .mention("get its files with", format!("skep compose checkout --force -o . {name}")),
-        (None, Some(wanted)) if revisions.has_failed(wanted) => {
+        // The checksum depends on the options, and `up` has no rollback. So the number alone counts.
+        (None, Some(wanted)) if revisions.failed.iter().any(|it| it.number == wanted.number) => {
             Problem::new(format!("revision {} has failed", wanted.number))
                 .mention("try it again with", "skep compose update --from . --retry")
         }
@@ -115,7 +116,10 @@ pub(crate) fn check_backup(
     Err(plain(problem.advise(", and run the backup there")))
 }
 
-fn check_not_running(project: &str, rollout: Option<&RolloutStatus>) -> Result<(), CliError> {
+pub(crate) fn check_not_running(
+    project: &str,
+    rollout: Option<&RolloutStatus>,
+) -> Result<(), CliError> {
     if !rollout.is_some_and(|rollout| rollout.phase.is_running()) {
         return Ok(());
     }

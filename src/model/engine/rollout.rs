@@ -134,6 +134,12 @@ crate::named_enum! {
 }
 
 impl RolloutStatus {
+    /// Whether this rollout has tried the revision, and has turned back through no fault of it.
+    #[must_use]
+    pub fn was_disturbed(&self, revision: Revision) -> bool {
+        self.revision == Some(revision) && self.cause.is_some_and(|cause| cause != Cause::Fault)
+    }
+
     #[must_use]
     pub fn is_halted(&self) -> bool {
         self.phase == Phase::Halted

@@ -119,7 +119,7 @@ fn a_stack_is_deployed_in_order_updated_and_removed() {
         [
             &unchanged[0],
             "Would update service app_db: Secrets",
-            "Would update service app_web: Deployment, ForceUpdate"
+            "Would update service app_web: ForceUpdate"
         ]
     );
     project.changes(&["--detach=false"]);

@@ -231,6 +231,8 @@ fn the_restored_data_has_the_last_write_and_none_of_the_new_image() {
     let line = format!("{FAILING_UPDATE} --restore-data");
     assert_reports(&project, 1, &line, "have their previous images");
     assert_eq!(log(&project), "start1 stop1 start1");
+    let check = project.node.skep(&["check", "--cluster", "--strict"]).out;
+    assert!(check.contains("update --restore-data --retry'"), "{check}");
     assert_up_changes_nothing(&project, "up -d");
 }
 

@@ -135,6 +135,11 @@ fn a_new_worker_that_fails_closes_nothing_and_restores_nothing() {
         assert!(!output.contains("Closing") && !output.contains("Restoring"), "{output}");
     });
     assert_eq!((failures, &*revision(node)), (0, "1 (2 failed)"));
+
+    fs::write(folder.0.join(".env"), "OTHER=checksum").unwrap();
+    let file = folder.0.join("compose.yaml");
+    let refusal = node.fails(&["compose", "-f", file.to_str().unwrap(), "up", "-d"]).err;
+    assert!(refusal.contains("revision 2 has failed"), "{refusal}");
 }
 
 #[test]
@@ -231,6 +236,7 @@ fn a_closed_project_admits_neither_other_projects_nor_exec() {
     std::io::Read::read_exact(session.stdout.as_mut().unwrap(), &mut [0]).unwrap();
 
     let folder = Release { migration: "sleep 999", ..Release::default() }.write(node, 2);
+    folder.apply(node, &[PATIENT, RESTORING, "--dry-run"], 0, "May close the project");
     let update = spawn(&folder, node, &[PATIENT, RESTORING]);
     let session = CommandOutput::from_output(session.wait_with_output().unwrap());
     assert!(session.code == 126 && session.out.starts_with("the project is closed"), "{session:?}");
@@ -239,6 +245,9 @@ fn a_closed_project_admits_neither_other_projects_nor_exec() {
     let check = node.skep(&["check", "--cluster"]).out;
     assert!(check.contains("an update of project shop has closed it"), "{check}");
     assert!(node.tasks("intruder", "running").is_empty());
+    for verb in ["start", "restart"] {
+        assert!(node.fails(&["compose", "-p", "shop", verb]).err.contains("is running"));
+    }
     assert!(node.fails(&["cp", "/etc/hostname", "shop_db:/data"]).err.contains("is closed"));
     assert!(node.fails(&["compose", "-p", "shop", "exec", "db", "true"]).out.contains("is closed"));
 
@@ -247,6 +256,12 @@ fn a_closed_project_admits_neither_other_projects_nor_exec() {
     assert!(!rows(node).contains("schema2"));
     assert_eq!(revision(node), "1");
     node.wait_running("intruder", 1);
+
+    let update = spawn(&folder, node, &[PATIENT, RESTORING]);
+    node.wait_running("shop_migrate", 1);
+    super::signal(&update, nix::sys::signal::Signal::SIGINT);
+    let output = CommandOutput::from_output(update.wait_with_output().unwrap());
+    assert!(output.err.contains("The last attempt does not count as failed"), "{output:?}");
 }
 
 #[test]

@@ -11,11 +11,14 @@ mod remedies;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::time::Instant;
 
 use skep_model::engine::diagnosis::{Member, Membership, NO_RESPONSE, NodeProbes, Warning};
+use skep_model::engine::service::Service;
 use skep_model::engine::usage::{NodeUsage, Usage};
 use skep_model::error_code::ErrorCode;
+use skep_model::label;
 use skep_model::problem::Problem;
 
 use self::findings::Verdict;
@@ -24,6 +27,7 @@ use crate::args::host::Check;
 use crate::backup_lock::is_held_by_backup;
 use crate::client::Client;
 use crate::client::nodes::{NodeClient, request_by_node};
+use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::node_warnings::{self, labels};
@@ -141,11 +145,18 @@ pub(crate) fn run(args: &Check, ctx: &mut Context) -> Result<(), CliError> {
 }
 
 fn fetch_state(client: &Client) -> Result<ClusterState, CliError> {
-    Ok(ClusterState {
-        nodes: client.get_within("/nodes", PROBE_TIMEOUT_SECS)?,
-        services: client.get_within("/services?status=true", PROBE_TIMEOUT_SECS)?,
-        tasks: client.get_within("/tasks", PROBE_TIMEOUT_SECS)?,
-    })
+    let nodes = client.get_within("/nodes", PROBE_TIMEOUT_SECS)?;
+    let services: Vec<Service> = client.get_within("/services?status=true", PROBE_TIMEOUT_SECS)?;
+    let tasks = client.get_within("/tasks", PROBE_TIMEOUT_SECS)?;
+    let failed = services.iter().filter(|it| it.spec.deployment.failed_image.is_some());
+    let projects = failed.filter_map(|service| label::STACK.get(&service.spec.labels));
+    let mut protected_projects = BTreeSet::from_iter(projects.map(str::to_owned));
+    // A halted update that may have migrated the data refuses another restore point.
+    protected_projects.retain(|project| {
+        let last = ProjectClient::new(client, project, &[]).rollout().ok().flatten();
+        last.is_some_and(|it| it.options.restore_data && !(it.is_halted() && it.may_have_migrated))
+    });
+    Ok(ClusterState { nodes, services, tasks, protected_projects })
 }
 
 fn fetch_report(client: &Client, start: Instant, skips_probes: bool) -> Result<Report, CliError> {

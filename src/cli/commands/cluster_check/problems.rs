@@ -1,5 +1,7 @@
 //! Turns the problems that [`health`] defines into findings. No I/O.
 
+use std::collections::BTreeSet;
+
 use skep_model::engine::node::Node;
 use skep_model::engine::service::Service;
 use skep_model::engine::task::Task;
@@ -16,6 +18,8 @@ pub(super) struct ClusterState {
     pub nodes: Vec<Node>,
     pub services: Vec<Service>,
     pub tasks: Vec<Task>,
+    /// The projects with a failed image whose last update had `--restore-data`.
+    pub protected_projects: BTreeSet<String>,
 }
 
 pub(super) fn of_usage(findings: &mut Findings, nodes: &[Responder<'_>]) {
@@ -69,7 +73,9 @@ pub(super) fn of_state(
                 service.has_unfinished_update || service.spec.deployment.failed_image.is_some();
             let retry = match label::STACK.get(&service.spec.labels) {
                 Some(project) if has_failed_update => {
-                    format!("skep compose -p {} update --retry", argument(project))
+                    let is_protected = state.protected_projects.contains(project);
+                    let flag = if is_protected { " --restore-data" } else { "" };
+                    format!("skep compose -p {} update{flag} --retry", argument(project))
                 }
                 _ => format!("skep service update --force {name}"),
             };

@@ -9,20 +9,28 @@ use skep_model::engine::service::Service;
 use skep_model::problem::Problem;
 
 use crate::args::compose::{Restart, Start, Stop};
+use crate::client::project::ProjectClient;
 use crate::context::Context;
 use crate::deploy::apply::rollout::Rollout;
 use crate::deploy::apply::{files, stop};
 use crate::deploy::deployed::Deployed;
-use crate::deploy::load;
 use crate::deploy::options::{DeployOptions, Goal};
 use crate::deploy::plan::services::ServicePlan;
 use crate::deploy::plan::{Plan, order, restarts};
 use crate::deploy::spec::{dependencies, key_of};
 use crate::deploy::wait::paused;
 use crate::deploy::wait::snapshot::Snapshot;
+use crate::deploy::{load, revision};
 use crate::error::{CliError, plain};
 
+/// A start could run a rollout's migration a second time.
+fn check_no_rollout(project: &Deployed, ctx: &Context) -> Result<(), CliError> {
+    let state = ProjectClient::new(&ctx.client, &project.name, &[]).state()?;
+    revision::check_not_running(&project.name, state.rollout.as_ref())
+}
+
 pub(super) fn start(args: &Start, project: &Deployed, ctx: &mut Context) -> Result<(), CliError> {
+    check_no_rollout(project, ctx)?;
     let names = closure(existing(project)?, &|name| {
         let service = project.services.iter().filter(|it| it.spec.name == name);
         service.flat_map(|it| dependencies(&it.spec)).map(|it| it.service).collect()
@@ -64,6 +72,7 @@ pub(super) fn restart(
     project: &Deployed,
     ctx: &mut Context,
 ) -> Result<(), CliError> {
+    check_no_rollout(project, ctx)?;
     if project.keys.is_empty() && project.selected().is_empty() && !project.services.is_empty() {
         return ctx.print_error(&format!("No service to restart in project: {}", project.name));
     }

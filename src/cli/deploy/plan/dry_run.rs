@@ -33,7 +33,7 @@ impl Plan {
             self.data.copies.iter().map(|it| (escape::single_line(it.path.as_str()), &it.service));
         lines.extend(copies.map(|(path, name)| format!("Would copy {path} to the node of {name}")));
         for service in &self.services {
-            let (name, fields) = (service.name(), service.changed_fields());
+            let (name, fields) = (service.name(), field_names(service));
             lines.push(match service.current {
                 None => format!("Would create service {name}"),
                 Some(_) if service.retry => format!("Would retry service {name}"),
@@ -46,4 +46,14 @@ impl Plan {
         lines.extend(self.obsolete.iter().map(remove));
         lines
     }
+}
+
+/// Docker's names of the changed fields. `Deployment` is skep's own, and follows most other changes.
+fn field_names(service: &ServicePlan) -> Vec<String> {
+    let mut fields = service.changed_fields();
+    if fields == ["Deployment"] {
+        return vec!["Compose settings".to_owned()];
+    }
+    fields.retain(|field| field != "Deployment");
+    fields
 }

@@ -189,7 +189,8 @@ fn conclude(
     }
     if ended.cause == Some(Cause::Outage) {
         ctx.print_error(
-            "The cause may be a node or the network, so the image does not count as failed.",
+            "The cause may be a node, the network or a stopped service, so the image does not \
+             count as failed.",
         )?;
     }
     for change in updated.clone().filter(|_| ended.cause == Some(Cause::Fault)) {

@@ -28,6 +28,10 @@ use crate::deploy::{revision, select};
 use crate::error::{CliError, plain};
 use crate::images::move_tags;
 
+/// Only the leader decides whether a rollout closes the project.
+const MAY_CLOSE: &str =
+    "May close the project to its clients, because a new program can reach its data";
+
 pub(super) struct Applier<'a> {
     pub args: &'a Update,
     pub folder: &'a Folder,
@@ -97,12 +101,16 @@ impl Applier<'_> {
             stack.services.iter_mut().for_each(|it| it.is_built |= it.pin.is_none());
         }
         let plan = Plan::new(ctx, &mut stack, &self.options())?;
+        let mut lines = plan.describe();
         if !self.before.services.is_empty() {
             let changes = changes::of_plan(&plan, self.before, &ctx.client)?;
-            self.submission().standbys(&changes.services, &ctx.client)?;
+            let standbys = self.submission().standbys(&changes.services, &ctx.client)?;
+            if self.args.restore_data && !standbys.is_empty() {
+                lines.push(MAY_CLOSE.to_owned());
+            }
         }
         plan.notes.iter().try_for_each(|note| ctx.print_note(note))?;
-        plan.describe().iter().try_for_each(|line| ctx.print_line(line))
+        lines.iter().try_for_each(|line| ctx.print_line(line))
     }
 
     /// Deploys the first revision as `up` would. There is nothing to roll back to.
@@ -148,6 +156,12 @@ impl Applier<'_> {
         let prefix = "the revision waits for a later run, because its volume or bind ";
         data::check_reachable(&ctx.client, project)
             .map_err(|error| plain(error.problem().prefixed(prefix)))?;
+        if self.last.is_some_and(|last| last.was_disturbed(folder.revision)) {
+            ctx.print_line(
+                "The last attempt does not count as failed, because a node, the leader or a user \
+                 has disturbed it",
+            )?;
+        }
         ctx.print_line(&format!("Applying revision {}", folder.revision.number))?;
         let tags = folder.load_images(ctx).map_err(|error| self.refuse(error, ctx))?;
         let (changes, started) = self.start(&tags, ctx).map_err(|error| self.refuse(error, ctx))?;
