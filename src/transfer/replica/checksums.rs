@@ -50,6 +50,14 @@ impl Replica {
         Some(Verification::new(Checksums::load(&self.checksums_path(), point)?, point))
     }
 
+    /// Whether the copy has checksums, and matches them. Reads the whole copy.
+    pub(super) fn is_verified_intact(&self, names: &[DataName]) -> bool {
+        self.verification().is_some_and(|mut verification| {
+            verification.run(&self.tree(names), None).is_ok()
+                && verification.damaged_files().is_empty()
+        })
+    }
+
     /// Fails if the restore point `to` of the member `name` needs damaged content of the copy. The
     /// copy must be at its newest point.
     pub fn verify_for_restore(&self, name: &DataName, to: &Point) -> Result<(), PassError> {

@@ -212,7 +212,11 @@ impl Replica {
         } else if round.has_slices && clock > 0 && !kept.is_empty() {
             begin.list(self.tree(&names), &kept, clock, channel)?;
         } else {
-            let is_comparable = !is_replaced && kept == names;
+            // If the copy is intact, a restore can undo any difference, whatever its cause. That may
+            // be a write whose modification time a power cut has lost.
+            let is_comparable = !is_replaced
+                && kept == names
+                && !(round.reason == Reason::Restore && self.is_verified_intact(&names));
             begin.describe(self.tree(&names), if is_comparable { clock } else { 0 }, channel)?;
         }
         let (tree, disk) = (self.tree(&names), File::open(&self.directory).map_err(self.failed())?);

@@ -42,6 +42,8 @@ pub struct Index {
     pub(super) listed_roots: Vec<Vec<u8>>,
     /// `None` unless a comparison in slices is unfinished.
     pub(super) comparison: Option<Comparison>,
+    /// The last pass has stopped at a file that differs from its copy, although it seems unmodified.
+    pub(super) has_mismatch: bool,
     /// How long a write may be in progress, in microseconds.
     pub write_time: u64,
     pub(super) clock_offset: i128,
@@ -88,6 +90,11 @@ impl Index {
 
     pub const fn is_comparing(&self) -> bool {
         self.comparison.is_some()
+    }
+
+    /// Whether a file may differ from its copy, without a sign of that in its status.
+    pub const fn may_miss_changes(&self) -> bool {
+        self.is_comparing() || self.has_mismatch
     }
 
     pub(super) fn send(&self, channel: &mut Channel<'_>) -> Result<(), PassError> {

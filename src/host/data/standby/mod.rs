@@ -177,7 +177,7 @@ impl Standbys {
             }
             sent.compared = Instant::now();
         }
-        if !round.has_slices && sent.index.is_comparing() {
+        if !round.has_slices && sent.index.may_miss_changes() {
             sent.index.require_comparison();
         }
         sent.data.clone_from(data);

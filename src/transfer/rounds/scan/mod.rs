@@ -110,6 +110,7 @@ pub(super) fn scan(
     scanner.pass.pause_estimate = start.elapsed().saturating_sub(scanner.avoidable_time);
     let (pass, path) = (scanner.pass, tree.display(&scanner.path));
     (index.roots, index.hints) = (roots, hints);
+    index.has_mismatch = matches!(result, Err(Stop::Corrupt));
     let reason = match result {
         Ok(()) => None,
         Err(Stop::Sink(error)) => return Err(error.into()),
