@@ -65,6 +65,7 @@ const CLI_LAYERS: &[&str] = &[
     "commands",
     "deploy",
     "attach",
+    "image_archive",
     "images",
     "tasks",
     "backup_lock",

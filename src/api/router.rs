@@ -188,6 +188,8 @@ routes! {
     ImagePull: Full,
     /// `/images/load`
     ImageLoad: Full,
+    /// `POST /skep/layers`, which Docker does not have
+    LayerQuery: Full,
     /// `/images/prune`
     ImagesPrune: Full,
     /// `/images/{name}/json`
@@ -458,6 +460,7 @@ fn post<'a>(first: &str, rest: &'a str) -> Option<Route<'a>> {
         ("skep", "standby-round") => Route::StandbyRound,
         ("skep", "project-standby") => Route::ProjectStandbyAdd,
         ("skep", "project-files") => Route::ProjectFilesUpdate,
+        ("skep", "layers") => Route::LayerQuery,
         ("skep", "pinned-tag") => Route::PinnedTag,
         ("skep", "takeover-plan") => Route::TakeoverPlan,
         ("skep", rest) if rest.starts_with("standbys/") => {

@@ -114,6 +114,10 @@ impl<R: Read> TarStream<R> {
         }
     }
 
+    pub const fn get_mut(&mut self) -> &mut R {
+        &mut self.inner
+    }
+
     /// Accepts sparse files. Their data is only their extents: see [`Self::take_sparse_map`].
     pub(super) fn with_sparse_files(self) -> Self {
         Self { allows_sparse_files: true, ..self }
@@ -297,7 +301,7 @@ impl<R: Read> TarStream<R> {
 
 impl<R: Seek> TarStream<R> {
     /// Skips the current entry's data without reading it.
-    pub(super) fn seek_past_data(&mut self) -> Result<()> {
+    pub fn seek_past_data(&mut self) -> Result<()> {
         let offset = i64::try_from(std::mem::take(&mut self.remaining)).unwrap_or(i64::MAX);
         self.inner.seek_relative(offset).map_err(ArchiveError::from_stream)
     }

@@ -26,6 +26,7 @@ mod embedded;
 mod error;
 mod export_stream;
 mod hooks;
+mod image_archive;
 mod images;
 mod input;
 mod json;

@@ -320,6 +320,8 @@ impl WorkerSession {
                 }
                 SessionUpdate::Roots(roots) => out.push(Output::Roots(roots)),
                 SessionUpdate::GossipKeys(keys) => out.push(Output::GossipKeys(keys)),
+                // Only the image store needs it, and the daemon has told that.
+                SessionUpdate::FeatureLevel(_) => {}
                 SessionUpdate::Renew => out.push(Output::RenewCertificate),
                 SessionUpdate::States(states) => self.node_states.extend(states),
             },

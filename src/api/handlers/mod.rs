@@ -15,6 +15,7 @@ mod floating_ip;
 mod folder_result;
 mod image;
 mod image_filter;
+mod image_layers;
 mod image_save;
 mod local;
 mod logs;
@@ -187,6 +188,7 @@ pub(super) fn handle(api: &Arc<Api>, request: &mut ApiRequest<'_>) -> Result<Rep
         Route::PinnedTag => image::follow_pin(engine, request),
         Route::ImagePull => image::pull(api, request),
         Route::ImageLoad => image::load(engine, request),
+        Route::LayerQuery => image_layers::query(engine, request),
         Route::ImagesPrune => image::prune(engine, request),
         Route::Distribution(name) => image::distribution(api, name, request),
         Route::Volumes => volume::list(engine, request),

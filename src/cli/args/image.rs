@@ -12,6 +12,7 @@ command_group! {
         Inspect(Inspect),
         Load(Load),
         Ls(Ls),
+        Patch(Patch),
         Prune(Prune),
         Pull(Pull),
         Rm(Rm),
@@ -91,6 +92,19 @@ pub struct Ls {
     /// only list images that match this reference
     #[argh(positional)]
     pub reference: Option<String>,
+}
+
+/// Write the difference between two image archives, which `image load` applies
+#[derive(Debug, FromArgs, ArgsInfo)]
+#[argh(subcommand, name = "patch", note = "OLD_ARCHIVE NEW_ARCHIVE")]
+pub struct Patch {
+    /// the patch archive to write, such as "shop.patch"
+    #[argh(option, arg_name = "string", short = 'o')]
+    pub output: String,
+    #[argh(positional)]
+    pub old: String,
+    #[argh(positional)]
+    pub new: String,
 }
 
 /// Remove unused images

@@ -1,23 +1,24 @@
 //! `image …`, `pull` and `load`.
 
-use std::fs::{File, Metadata};
-use std::io::{self, IsTerminal, Read};
+use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 
 use skep_base::duration::human_duration;
 use skep_base::units::{human_size, human_size_3};
 use skep_model::engine::image::{ImageDelete, ImageSummary, ImagesPruneReport};
 use skep_model::problem::Problem;
 
-use super::{image_history, image_save};
+use super::{image_history, image_patch, image_save};
 use crate::args::image::{ImageCommand, Inspect, Load, Ls, Prune, Rm, Tag};
+use crate::client::encode;
 use crate::client::query::Filters;
-use crate::client::{Payload, encode};
 use crate::context::{Context, confirm};
 use crate::error::{CliError, plain};
+use crate::image_archive::Upload;
 use crate::images::{Stored, pull};
 use crate::json;
 use crate::output::format::{self, Listing, Row, row};
-use crate::output::progress_bar::ProgressBar;
 use crate::output::{age, pull_progress};
 use crate::text::short_id;
 
@@ -40,6 +41,7 @@ pub(crate) fn run(command: ImageCommand, ctx: &mut Context) -> Result<(), CliErr
         ImageCommand::Inspect(args) => inspect(&args, ctx),
         ImageCommand::Load(args) => load(&args, ctx),
         ImageCommand::Ls(args) => list(&args, ctx),
+        ImageCommand::Patch(args) => image_patch::run(&args, ctx),
         ImageCommand::Prune(args) => prune(&args, ctx),
         ImageCommand::Pull(args) => pull(&args, Stored::Repair, ctx),
         ImageCommand::Rm(args) => remove(&args, ctx),
@@ -72,26 +74,19 @@ fn tag(args: &Tag, ctx: &Context) -> Result<(), CliError> {
 
 /// Loads images from a tar archive.
 pub(crate) fn load(args: &Load, ctx: &mut Context) -> Result<(), CliError> {
-    let (mut source_name, mut total) = ("standard input", None);
-    let mut reader: Box<dyn Read> = match args.input.as_deref() {
-        Some(path) if !path.is_empty() => {
-            source_name = path;
-            let file_error = |source| CliError::File { path: path.to_owned(), source };
-            let file = File::open(path).map_err(file_error)?;
-            total = Some(file.metadata().map_err(file_error)?).filter(Metadata::is_file);
-            Box::new(file)
-        }
-        _ if io::stdin().is_terminal() => {
+    let path = args.input.as_deref().filter(|path| !path.is_empty());
+    let source_name = path.unwrap_or("standard input");
+    let file = match path {
+        Some(path) => File::open(path),
+        None if io::stdin().is_terminal() => {
             return Err(plain("requested load from stdin, but stdin is empty"));
         }
-        _ => Box::new(io::stdin().lock()),
+        None => io::stdin().as_fd().try_clone_to_owned().map(File::from),
     };
-    let quiet = args.quiet || !ctx.is_terminal;
-    let bar = ProgressBar::new("Sending", total.map(|file| file.len()));
-    reader = Box::new(bar.quiet(args.quiet).reader(reader));
-    let path = format!("/images/load?quiet={}", u8::from(quiet));
+    let file = file.map_err(|source| CliError::File { path: source_name.to_owned(), source })?;
+    let (is_quiet, lists_layers) = (args.quiet, !args.quiet && ctx.is_terminal);
     let response =
-        ctx.client.stream("POST", &path, Payload::Tar { reader: &mut reader, source_name })?;
+        Upload { client: &ctx.client, source_name, is_quiet, lists_layers }.archive(file)?;
     pull_progress::render(response.body, ctx, false)
 }
 

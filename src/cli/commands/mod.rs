@@ -15,6 +15,7 @@ mod health;
 pub(crate) mod host;
 pub(crate) mod image;
 mod image_history;
+mod image_patch;
 mod image_save;
 pub(super) mod inspect;
 pub(crate) mod login;

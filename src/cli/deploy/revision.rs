@@ -17,7 +17,7 @@ use crate::client::Client;
 use crate::client::project::ProjectClient;
 use crate::error::{CliError, plain};
 
-const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
+const ARCHIVE_SUFFIXES: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".patch"];
 
 /// How often a change of the record starts again after a concurrent one. It then fails.
 const ATTEMPTS_MAX: usize = 8;

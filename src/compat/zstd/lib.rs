@@ -1,6 +1,5 @@
-//! The subset of `zstd` that chitchat uses. Compression is left out because the compressor is
-//! larger than the rest of zstd in the binary. chitchat then writes blocks uncompressed, and skep
-//! re-encodes its messages before sending them.
+//! The subset of `zstd` that chitchat uses. Compression is left out, because skep re-encodes
+//! chitchat's messages before sending them. chitchat then writes blocks uncompressed.
 
 #![forbid(unsafe_code)]
 

@@ -154,6 +154,24 @@ impl<'a> Images<'a> {
         Ok(loaded)
     }
 
+    pub fn accepts_patches(self) -> bool {
+        !self.store.keeps_blobs()
+    }
+
+    /// The diff ID of each of `digests` whose layer a load need not send.
+    pub fn known_layers(self, digests: &BTreeSet<Digest>) -> BTreeMap<Digest, Digest> {
+        self.store.known_layers(digests)
+    }
+
+    /// The best base for a layer with these paths and sizes, and the keys of the base's files.
+    pub fn describe_base(
+        self,
+        diff_id: Digest,
+        sample: Vec<(Vec<u8>, u64)>,
+    ) -> Option<(Digest, Vec<u64>)> {
+        self.store.describe_base(diff_id, sample)
+    }
+
     /// Returns the IDs of the images, the size of their archive, and a function that writes it.
     pub fn save(
         self,

@@ -103,6 +103,8 @@ pub(crate) struct EventLoop {
     rpc: Rpc,
     callers: Callers,
     sessions: LeaderSessions,
+    /// The cluster's highest feature level that this node has seen, or 0.
+    feature_level: u32,
     connection: WorkerConnection,
     discovery: Discovery,
     ca: ClusterCa,
@@ -132,6 +134,7 @@ impl EventLoop {
             feedback: VecDeque::new(),
             callers: Callers::new(user_seed),
             sessions: LeaderSessions::default(),
+            feature_level: 0,
             connection: WorkerConnection::default(),
             discovery: Discovery::load(Arc::clone(&host), node, Sink::new(&shared.events)),
             ca: ClusterCa::new(identity.cluster, bootstrap_ca),
@@ -247,6 +250,14 @@ impl EventLoop {
         }
     }
 
+    /// The level never falls while a node is in its cluster, but a manager's store may lag behind.
+    fn set_feature_level(&mut self, level: u32) {
+        if level > self.feature_level {
+            self.feature_level = level;
+            crate::images::set_feature_level(&self.host.images, level);
+        }
+    }
+
     /// Runs the timers and the node's queued work, then submits the log writes as one batch.
     fn advance(&mut self) {
         let now = self.host.clock.mono();
@@ -258,6 +269,11 @@ impl EventLoop {
             self.step_feedback();
         }
         self.storage.flush(self.node.manager());
+        let cluster = self.node.manager().and_then(|manager| manager.store().cluster());
+        if let Some(level) = cluster.map(|cluster| cluster.feature_level) {
+            self.sessions.set_feature_level(level);
+            self.set_feature_level(level);
+        }
         self.rpc.set_fence(self.node.worker().fence());
         self.rpc.renew_leases_until(self.node.renews_leases_until());
         self.shared

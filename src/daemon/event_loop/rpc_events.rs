@@ -6,12 +6,12 @@ use skep_logic::node::io::Input;
 use skep_logic::worker::{self, queue};
 use skep_logic::{dispatcher, manager, mesh};
 use skep_model::address::stored_address;
-use skep_model::protocol::peer::Refusal;
+use skep_model::protocol::peer::{Refusal, SessionUpdate};
 use skep_raft::codec;
 
 use super::{EventLoop, known_nodes};
 use crate::manager::callers;
-use crate::rpc::{NodeEvent, Rpc, RpcEvent, respond};
+use crate::rpc::{LeaderEvent, NodeEvent, Rpc, RpcEvent, respond};
 use crate::security::authority;
 
 impl EventLoop {
@@ -50,6 +50,9 @@ impl EventLoop {
                 return Some(Input::Dispatcher(dispatcher::io::Input::ProbeAnswered(node)));
             }
             RpcEvent::Leader(number, event) => {
+                if let LeaderEvent::Update(SessionUpdate::FeatureLevel(level)) = event {
+                    self.set_feature_level(level);
+                }
                 return self.connection.decode(number, event).map(Input::Session);
             }
             RpcEvent::SessionRefused(refusal) => return Some(Input::SessionRefused(refusal)),
@@ -73,13 +76,7 @@ impl EventLoop {
                 self.step(Input::CertificateRenewed(role));
                 self.update_proxy_identity();
             }
-            // The leader needs the devices, and the routes so that swarm networks do not overlap them.
-            RpcEvent::HostChanged => {
-                self.refresh_interfaces();
-                let name = worker::io::Input::Hostname(skep_os::hostname::read());
-                self.feedback.push_back(Input::Worker(queue::Input::Worker(name)));
-                return Some(Input::DescriptionChanged);
-            }
+            RpcEvent::HostChanged => return Some(self.describe_host_again()),
             RpcEvent::Submit { command, reply_tx } => self.submit(Ok(Some(*command)), reply_tx),
             RpcEvent::RenewRequest { node, csr, responder } => {
                 respond(&responder, leader().and_then(|it| authority::renew(it, node, &csr)));
@@ -100,6 +97,14 @@ impl EventLoop {
             }
         }
         None
+    }
+
+    /// The leader needs the devices, and the routes so that swarm networks do not overlap them.
+    fn describe_host_again(&mut self) -> Input {
+        self.refresh_interfaces();
+        let name = worker::io::Input::Hostname(skep_os::hostname::read());
+        self.feedback.push_back(Input::Worker(queue::Input::Worker(name)));
+        Input::DescriptionChanged
     }
 
     /// A node's best known address. A follower learns a worker's port only from gossip.

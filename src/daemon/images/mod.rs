@@ -25,7 +25,8 @@ use skep_model::image::reference::Reference;
 use skep_model::image::report::PullEvent;
 use skep_model::node::Platform;
 use skep_model::protocol::peer::{
-    BlobRequest, ExecMessage, ImageRequest, ImageResponse, Source, Sources,
+    BlobRequest, ExecMessage, ImageRequest, ImageResponse, LAYER_PATCH_LEVEL, LayerRequest, Source,
+    Sources,
 };
 use smol::future::block_on;
 
@@ -46,8 +47,14 @@ pub(crate) trait Cluster: Debug + Send + Sync {
         progress: Arc<AtomicU32>,
     ) -> Receiver<ImageResponse>;
 
-    /// Reads a blob from a node.
-    fn read_blob(&self, source: Source, request: BlobRequest) -> Receiver<ExecMessage>;
+    /// Reads a blob or a layer from a node.
+    fn read_blob(&self, source: Source, request: Request) -> Receiver<ExecMessage>;
+}
+
+/// What one node reads from another.
+pub(crate) enum Request {
+    Blob(BlobRequest),
+    Layer(LayerRequest),
 }
 
 /// A failed fetch.
@@ -200,6 +207,13 @@ impl Fetcher {
         }));
         Inventory { images, free_bytes: disk_space(&self.directory).1 }
     }
+}
+
+/// Lets the store drop the blobs of layers once the cluster can no longer roll back.
+pub(crate) fn set_feature_level(store: &Arc<ImageStore>, level: u32) {
+    store.set_keeps_blobs(level < LAYER_PATCH_LEVEL);
+    let store = Arc::clone(store);
+    smol::unblock(move || store.drop_blobs()).detach();
 }
 
 const NO_HOLDER: &str = "no other reachable node has the image";

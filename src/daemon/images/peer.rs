@@ -7,10 +7,10 @@ use async_channel::Receiver;
 use skep_host::images::Peer;
 use skep_host::peers::with_timeout;
 use skep_model::image::digest::Digest;
-use skep_model::protocol::peer::{BlobRequest, ExecFailure, ExecMessage, Source};
+use skep_model::protocol::peer::{BlobRequest, ExecFailure, ExecMessage, LayerRequest, Source};
 use smol::future::block_on;
 
-use super::Cluster;
+use super::{Cluster, Request};
 
 /// How long a connected node may send no data. A lost connection is noticed sooner.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,7 +28,22 @@ impl Peer for NodePeer<'_> {
     }
 
     fn open(&self, blob: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>> {
-        let request = BlobRequest { image: self.image, blob: *blob, offset };
+        self.read(Request::Blob(BlobRequest { image: self.image, blob: *blob, offset }))
+    }
+
+    fn open_layer(
+        &self,
+        diff_id: &Digest,
+        bases: &[Digest],
+        offset: u64,
+    ) -> io::Result<Box<dyn Read + Send>> {
+        let (image, diff_id, bases) = (self.image, *diff_id, bases.to_vec());
+        self.read(Request::Layer(LayerRequest { image, diff_id, bases, offset }))
+    }
+}
+
+impl NodePeer<'_> {
+    fn read(&self, request: Request) -> io::Result<Box<dyn Read + Send>> {
         let messages = self.cluster.read_blob(self.source.clone(), request);
         let mut reader = BlobReader { messages, chunk: Cursor::default(), ended: false };
         reader.receive()?;

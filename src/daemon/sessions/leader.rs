@@ -12,7 +12,9 @@ use skep_logic::dispatcher::io::{Input, Output, SessionId, SessionRequest};
 use skep_logic::manager::wire;
 use skep_logic::mesh;
 use skep_logic::worker_protocol::Assignments;
-use skep_model::protocol::peer::{CloseReason, Message, Refusal, Registration};
+use skep_model::protocol::peer::{
+    CloseReason, LAYER_PATCH_LEVEL, Message, Refusal, Registration, SessionUpdate,
+};
 
 use crate::rpc::{IncomingSession, NodeEvent, Rpc};
 
@@ -22,6 +24,18 @@ pub(crate) struct LeaderSessions {
     /// The connection that the dispatcher is about to accept or refuse.
     requested: Option<Outbox>,
     outboxes: BTreeMap<NodeId, (SessionId, Outbox)>,
+    /// The cluster's feature level, as the sessions have received it.
+    feature_level: Option<u32>,
+}
+
+/// A queue that is full resets its session at the next message, and the new session gets the level.
+fn send_feature_level(outbox: &Outbox, level: Option<u32>) {
+    if let Some(level) = level
+        && outbox.level() >= LAYER_PATCH_LEVEL
+        && !outbox.push(&Message::SessionUpdate(SessionUpdate::FeatureLevel(level)))
+    {
+        log::debug!("cannot send the feature level to a node");
+    }
 }
 
 impl LeaderSessions {
@@ -41,6 +55,12 @@ impl LeaderSessions {
         decoded.map_err(|err| warn(error_chain::format(&err))).ok()
     }
 
+    pub(crate) fn set_feature_level(&mut self, level: u32) {
+        if self.feature_level.replace(level) != Some(level) {
+            self.outboxes.values().for_each(|(_, outbox)| send_feature_level(outbox, Some(level)));
+        }
+    }
+
     /// Whether the session has been accepted, and not replaced since.
     pub(crate) fn is_current(&self, id: SessionId) -> bool {
         self.outboxes.get(&id.node).is_some_and(|(current, _)| *current == id)
@@ -49,7 +69,11 @@ impl LeaderSessions {
     /// `epoch` is the leader's.
     pub(crate) fn perform(&mut self, output: Output, epoch: u64, rpc: &Rpc) -> Option<Input> {
         match output {
-            Output::Accept(id) => drop(self.outboxes.insert(id.node, (id, self.requested.take()?))),
+            Output::Accept(id) => {
+                let outbox = self.requested.take()?;
+                send_feature_level(&outbox, self.feature_level);
+                self.outboxes.insert(id.node, (id, outbox));
+            }
             Output::Refuse(_, refusal) => refuse(&self.requested.take()?, refusal),
             Output::Send(id, update) => {
                 return self.send(id.node, |outbox| outbox.push(&Message::SessionUpdate(update)));

@@ -9,10 +9,10 @@ use aws_lc_rs::digest::{Context, SHA256};
 use log::warn;
 use skep_model::image::digest::Digest;
 
-use super::decode::{HashingReader, digest_of, finish};
 use super::error::{ImageError, Result, read_failed};
 use super::limits::SpaceGuard;
 use super::store::{Claim, Inner, TempPath};
+use skep_layer::{HashingReader, digest_of, finish_digest};
 
 /// Bytes copied at a time.
 pub(super) const COPY_BYTES: usize = 64 * 1024;
@@ -112,11 +112,6 @@ impl BlobWriter {
         Ok(Self { temp, file, context: Context::new(&SHA256), bytes: 0, space })
     }
 
-    /// Bytes written so far.
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     pub(super) fn write(&mut self, data: &[u8]) -> Result<()> {
         self.space.consume(data.len() as u64)?;
         self.file.write_all(data).map_err(|e| ImageError::io("write", &self.temp.0, e))?;
@@ -125,8 +120,8 @@ impl BlobWriter {
         Ok(())
     }
 
-    /// Copies `source` to its end, failing beyond `max` bytes.
-    pub(super) fn copy_from(&mut self, mut source: impl Read, max: u64, what: &str) -> Result<()> {
+    /// Copies `source` to its end.
+    pub(super) fn copy_from(&mut self, source: &mut dyn Read) -> Result<()> {
         let mut buffer = vec![0; COPY_BYTES];
         loop {
             let count = match source.read(&mut buffer) {
@@ -135,10 +130,6 @@ impl BlobWriter {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(read_failed(e)),
             };
-            if self.bytes + count as u64 > max {
-                let what = what.to_owned();
-                return Err(ImageError::Limit { what, limit: max, unit: "bytes" });
-            }
             self.write(&buffer[..count])?;
         }
     }
@@ -146,7 +137,7 @@ impl BlobWriter {
     /// Finishes writing without publishing the blob. For archives, whose entries can be identified
     /// only at the end.
     pub(super) fn stage(self) -> Staged {
-        Staged { digest: finish(self.context), bytes: self.bytes, temp: self.temp }
+        Staged { digest: finish_digest(self.context), bytes: self.bytes, temp: self.temp }
     }
 
     /// Verifies digest and size, syncs, and publishes the blob.

@@ -9,12 +9,12 @@ use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;
 
 use super::blobs::verify;
-use super::decode::digest_of;
 use super::error::{ImageError, Result};
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::registry::Session;
 use super::sources::{Attempt, Peer, Sources, Transfer};
 use super::store::Inner;
+use skep_layer::digest_of;
 
 /// The most indexes on the way to a manifest.
 const INDEX_DEPTH_MAX: usize = 2;

@@ -1,4 +1,5 @@
-//! Downloads one layer's blob into its partial file. Every request resumes at the file's end.
+//! Downloads one layer's blob into its partial file. Every request resumes at the file's end. A peer
+//! usually has no blob, and sends the layer itself (`copy`).
 //!
 //! A digest mismatch discards the file. If one source sent all of it, that source has failed.
 //! Otherwise the culprit is unknown, and the download no longer mixes the bytes of different sources.
@@ -8,12 +9,15 @@ use std::time::Instant;
 
 use log::debug;
 use skep_model::host_error::ErrorKind;
+use skep_model::image::digest::Digest;
 use ureq::Body;
 use ureq::http::{Response, StatusCode};
 
 use super::blobs::{COPY_BYTES, verify};
+use super::copy::LayerCopy;
 use super::error::{ImageError, Result};
 use super::fetch_layers::{Progress, Pull};
+use super::layers::StagedLayer;
 use super::manifest::Descriptor;
 use super::partial::PartialBlob;
 use super::registry::Session;
@@ -26,7 +30,7 @@ use super::throughput::{Throughput, ThroughputMeter};
 const REGISTRY_ATTEMPTS_MAX: u32 = 100;
 
 /// Bytes that an attempt must receive to count as progress.
-const PROGRESS_BYTES: u64 = 256 * 1024;
+pub(super) const PROGRESS_BYTES: u64 = 256 * 1024;
 
 /// Where the bytes of the partial file came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +61,9 @@ enum End {
 pub(super) struct Download<'a, 's> {
     pull: &'a Pull<'a, 's>,
     blob: &'a Descriptor,
-    partial: PartialBlob,
+    diff_id: Digest,
+    partial: &'a mut PartialBlob,
+    copied: Option<StagedLayer>,
     tail: &'a Tail,
     /// Released when the download is slow.
     slot: &'a mut Option<FetchSlot<'s>>,
@@ -72,25 +78,34 @@ pub(super) struct Download<'a, 's> {
 impl<'a, 's> Download<'a, 's> {
     pub(super) fn new(
         pull: &'a Pull<'a, 's>,
-        blob: &'a Descriptor,
-        partial: PartialBlob,
+        (blob, diff_id): (&'a Descriptor, Digest),
+        partial: &'a mut PartialBlob,
         tail: &'a Tail,
         slot: &'a mut Option<FetchSlot<'s>>,
     ) -> Self {
         let progress = Progress::new(blob, "Downloading");
         let (origin, bytes_max) = (Origin::Mixed, partial.bytes());
-        Self { pull, blob, partial, tail, slot, progress, origin, may_mix_sources: true, bytes_max }
+        Self {
+            pull,
+            blob,
+            diff_id,
+            partial,
+            copied: None,
+            tail,
+            slot,
+            progress,
+            origin,
+            may_mix_sources: true,
+            bytes_max,
+        }
     }
 
-    /// Completes, verifies and publishes the blob. After a failure the partial file is kept, unless
-    /// the disk is full.
-    pub(super) fn run(mut self) -> Result<()> {
+    /// Returns the layer if a peer has sent that. Otherwise the partial file is the verified blob.
+    pub(super) fn run(mut self) -> Result<Option<StagedLayer>> {
         let result = self.complete();
-        self.tail.set(if result.is_ok() { Written::Verified } else { Written::Discarded });
-        if result.as_ref().is_err_and(|e| e.kind() == ErrorKind::NoSpace) {
-            self.partial.clear()?;
-        }
-        result
+        let has_blob = result.is_ok() && self.copied.is_none();
+        self.tail.set(if has_blob { Written::Verified } else { Written::Discarded });
+        result.map(|()| self.copied)
     }
 
     fn complete(&mut self) -> Result<()> {
@@ -107,7 +122,6 @@ impl<'a, 's> Download<'a, 's> {
             pull.sources.fetch(blob.digest, self)?;
         }
         pull.send_status(blob, "Verifying Checksum");
-        self.partial.publish(pull.inner)?;
         pull.send_status(blob, "Download complete");
         Ok(())
     }
@@ -245,8 +259,14 @@ impl<'a, 's> Download<'a, 's> {
     }
 }
 
-impl Transfer for Download<'_, '_> {
-    fn try_peer(
+impl Download<'_, '_> {
+    fn copy_layer(&mut self, peer: &dyn Peer, has_alternative: bool) -> Result<Attempt> {
+        let Self { pull, blob, diff_id, .. } = *self;
+        let copied = LayerCopy { pull, blob, diff_id, peer, has_alternative }.run(self.slot)?;
+        Ok(copied.map(|staged| self.copied = Some(staged)).err().unwrap_or(Attempt::Complete))
+    }
+
+    fn request_blob(
         &mut self,
         index: usize,
         peer: &dyn Peer,
@@ -267,15 +287,34 @@ impl Transfer for Download<'_, '_> {
                 End::Invalid(_) => Attempt::wrong_data(),
                 End::Restart => continue,
                 End::Broken(error) => Attempt::from_error(&error, made_progress),
-                End::Slow => {
-                    Attempt::Interrupted { reason: "too slow".to_owned(), made_progress: false }
-                }
+                End::Slow => Attempt::slow(),
                 End::Stalled(received) => {
-                    let window = self.pull.inner.registry.throughput.window;
-                    Attempt::Failed(format!("too slow: {received} bytes in {window:?}"))
+                    Attempt::stalled(received, self.pull.inner.registry.throughput.window)
                 }
             });
         }
+    }
+}
+
+impl Transfer for Download<'_, '_> {
+    /// A peer may have only the blob, or only the layer. A store that keeps blobs prefers the blob.
+    fn try_peer(
+        &mut self,
+        index: usize,
+        peer: &dyn Peer,
+        has_alternative: bool,
+    ) -> Result<Attempt> {
+        let prefers_blob = self.pull.inner.keeps_blobs();
+        let mut request = |wants_blob| match wants_blob {
+            true => self.request_blob(index, peer, has_alternative),
+            false => self.copy_layer(peer, has_alternative),
+        };
+        let first = request(prefers_blob)?;
+        if !matches!(first, Attempt::NotFound(_)) {
+            return Ok(first);
+        }
+        let second = request(!prefers_blob)?;
+        Ok(if matches!(second, Attempt::NotFound(_)) { first } else { second })
     }
 
     fn try_registry(&mut self, session: &Session<'_>, attempts_max: u32) -> Result<()> {

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use skep_archive::ArchiveError;
 use skep_base::error_chain;
 use skep_base::units::human_size_3;
+use skep_layer::Totals;
 use skep_model::host_error::{ErrorKind, HostError};
 use skep_model::image::digest::Digest;
 use skep_model::image::reference::ReferenceError;
@@ -194,12 +195,32 @@ pub enum ImageError {
     },
     /// A write would use the reserved disk space.
     #[error(
-        "no space left on device: the image does not fit without using the disk reserve of {}, \
-         which skep keeps free for the cluster's state and running tasks (see 'skep system df' \
-         and 'skep system prune')",
+        "no space left on device: the image needs at least {}, but only {} are free beyond the \
+         disk reserve of {}, which skep keeps for the cluster's state and running tasks (see \
+         'skep system df' and 'skep system prune')",
+        human_size_3(*needed),
+        human_size_3(*free),
         human_size_3(*reserve)
     )]
-    Reserve { reserve: u64 },
+    Reserve { reserve: u64, needed: u64, free: u64 },
+    /// A write would use the reserved inodes.
+    #[error(
+        "no space left on device: the image needs at least {needed} inodes, but only {free} are \
+         free beyond the disk reserve (see 'df -i' and 'skep system prune')"
+    )]
+    Inodes { needed: u64, free: u64 },
+    /// The node cannot apply a patch archive.
+    #[error(
+        "the patch needs the image {images} on this node, but {cause}: load or pull that image, or \
+         load the new image's whole archive"
+    )]
+    MissingBase { images: String, cause: String },
+    /// The store still keeps the blobs of layers, which a patch does not have.
+    #[error(
+        "a patch archive needs a node in a swarm with feature level 14: load the whole archive, or \
+         upgrade all managers and run 'skep upgrade --finalize'"
+    )]
+    PatchTooEarly,
     /// A system call failed.
     #[error("cannot {operation} {path}", path = path.display())]
     Io {
@@ -285,6 +306,18 @@ impl ImageError {
         Self::Io { operation, path: path.to_owned(), source }
     }
 
+    /// Adds what an operation has written before this error to its figures.
+    pub(super) const fn since(mut self, spare_at_start: Totals) -> Self {
+        let (needed, free, start) = match &mut self {
+            Self::Reserve { needed, free, .. } => (needed, free, spare_at_start.disk_bytes),
+            Self::Inodes { needed, free } => (needed, free, spare_at_start.inodes),
+            _ => return self,
+        };
+        let used = start.saturating_sub(*free);
+        (*needed, *free) = (needed.saturating_add(used), *free + used);
+        self
+    }
+
     /// Describes a state file's corruption; the caller reports the path.
     pub(super) fn corruption_reason(&self) -> String {
         match self {
@@ -324,6 +357,7 @@ impl ImageError {
             Self::NotFound { .. } | Self::ManifestUnknown { .. } => ErrorKind::NotFound,
             Self::NoPlatform { .. } | Self::PlatformMismatch { .. } => ErrorKind::NotFound,
             Self::Ambiguous { .. } | Self::Conflict(_) => ErrorKind::Conflict,
+            Self::MissingBase { .. } | Self::PatchTooEarly => ErrorKind::Conflict,
             Self::Denied { .. } | Self::Unauthorized { .. } | Self::Forbidden { .. } => {
                 ErrorKind::Denied
             }
@@ -343,7 +377,7 @@ impl ImageError {
             | Self::Download { .. }
             | Self::NoSource { .. }
             | Self::Slow { .. } => ErrorKind::Unavailable,
-            Self::NoSpace { .. } | Self::Reserve { .. } => ErrorKind::NoSpace,
+            Self::NoSpace { .. } | Self::Reserve { .. } | Self::Inodes { .. } => ErrorKind::NoSpace,
             Self::Damaged { .. } => ErrorKind::Damaged,
             Self::Io { .. } | Self::State(_) => ErrorKind::Internal,
         }

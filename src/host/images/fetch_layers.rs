@@ -6,25 +6,30 @@
 //!
 //! A layer is unpacked into `tmp` while it is downloaded, and published only after both its blob and
 //! its diff id are verified. If that fails for any reason, it is unpacked again from the verified
-//! blob.
+//! blob. The blob is on the disk until then, so that a later pull can resume its download.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use async_channel::Sender;
-use log::{debug, warn};
-use skep_base::error_chain;
+use async_channel::{Receiver, Sender};
+use log::debug;
+use skep_archive::decompress;
 use skep_base::sync::Mutex;
+use skep_layer::{Listing, Totals};
+use skep_model::host_error::ErrorKind;
 use skep_model::image::digest::Digest;
 use skep_model::image::report::PullEvent;
 
 use super::download::Download;
-use super::error::{ImageError, Result};
-use super::limits::Limits;
+use super::error::{ImageError, Result, read_failed};
+use super::layers::StagedLayer;
+use super::limits::{LimitedReader, Limits};
 use super::manifest::Descriptor;
 use super::partial::PartialBlob;
+use super::room::Room;
 use super::sources::Sources;
 use super::store::{Claim, FetchSlot, Inner};
 use super::tail::{Tail, TailReader, Written};
@@ -44,59 +49,49 @@ const UNVERIFIED_EXPANSION_MAX: u64 = 10;
 pub(super) struct Pull<'a, 's> {
     pub(super) inner: &'s Inner,
     pub(super) sources: &'a Sources<'s>,
+    /// The diff IDs of the stored layers that are fetched again.
+    damaged: &'a BTreeSet<Digest>,
+    /// The layers whose sizes have become known.
+    sizes: &'a Mutex<BTreeMap<Digest, Totals>>,
     events: Sender<PullEvent>,
 }
 
-/// Fetches the layers, given as blob and diff id, that are not stored. The first error aborts the
-/// rest. The blobs of layers that are already unpacked come last, and only if they fit.
+/// Fetches the layers, given as blob and diff id, that are not stored or are among `damaged`. The
+/// first error aborts the rest.
 pub(super) fn fetch_layers<'s>(
     inner: &'s Inner,
     sources: &Sources<'s>,
-    layers: &[(&Descriptor, Digest)],
+    (layers, damaged): (&[(&Descriptor, Digest)], &BTreeSet<Digest>),
     progress: &mut dyn FnMut(PullEvent),
 ) -> Result<()> {
-    let (mut required, mut optional) = (Vec::new(), Vec::new());
-    for (index, layer @ (blob, diff_id)) in layers.iter().enumerate() {
-        if layers[..index].contains(layer) {
-            continue;
-        }
-        let is_unpacked = inner.layer(diff_id)?.is_some();
+    let (mut missing, mut seen) = (Vec::new(), BTreeSet::new());
+    for layer @ (blob, diff_id) in layers.iter().filter(|(_, diff_id)| seen.insert(*diff_id)) {
         let id = Some(blob.digest.short());
-        if is_unpacked && inner.has_blob(&blob.digest) {
+        if inner.layer(diff_id)?.is_some() && !damaged.contains(diff_id) {
             progress(PullEvent::new(id, "Already exists"));
         } else {
             let event = PullEvent::new(id, "Pulling fs layer");
             progress(PullEvent { progress: Some((0, blob.size)), ..event });
-            let tasks = if is_unpacked { &mut optional } else { &mut required };
-            tasks.push(*layer);
+            missing.push(*layer);
         }
     }
-    inner.make_room_for(&required)?;
-    fetch_in_parallel(inner, sources, &required, progress)?;
-    let mut spare = inner.spare_bytes()?;
-    optional.retain(|(blob, _)| {
-        let fits = blob.size <= spare;
-        if fits {
-            spare -= blob.size;
-        } else {
-            let id = blob.digest.short();
-            warn!("this node cannot serve layer {id} to other nodes: disk space is low");
-            progress(PullEvent::new(Some(id), "Already exists"));
-        }
-        fits
-    });
-    fetch_in_parallel(inner, sources, &optional, progress)
+    let room = Room::check(inner, &missing, inner.keeps_blobs() || !sources.has_peers())?;
+    // Unbounded is safe: progress events are capped, and each request sends only a few others.
+    let ((events, receiver), sizes) = (async_channel::unbounded(), Mutex::default());
+    let pull = Pull { inner, sources, damaged, sizes: &sizes, events };
+    match fetch_in_parallel(pull, &receiver, &missing, progress) {
+        Err(error) if error.kind() == ErrorKind::NoSpace => Err(room.refuse(error, &sizes.lock())),
+        result => result,
+    }
 }
 
-fn fetch_in_parallel<'s>(
-    inner: &'s Inner,
-    sources: &Sources<'s>,
+fn fetch_in_parallel(
+    pull: Pull<'_, '_>,
+    receiver: &Receiver<PullEvent>,
     tasks: &[(&Descriptor, Digest)],
     progress: &mut dyn FnMut(PullEvent),
 ) -> Result<()> {
-    // Unbounded is safe: progress events are capped, and each request sends only a few others.
-    let (events, receiver) = async_channel::unbounded();
-    let pull = Pull { inner, sources, events };
+    let Pull { inner, sources, .. } = pull;
     let next = AtomicUsize::new(0);
     let first_error = Mutex::new(None);
     let fail = |error: ImageError| {
@@ -134,8 +129,7 @@ impl<'s> Pull<'_, 's> {
         let inner = self.inner;
         self.sources.check_aborted(blob.digest)?;
         let _claimed = inner.claim(Claim::Layer(diff_id));
-        let is_unpacked = inner.layer(&diff_id)?.is_some();
-        if is_unpacked && inner.has_blob(&blob.digest) {
+        if inner.layer(&diff_id)?.is_some() && !self.damaged.contains(&diff_id) {
             self.send_status(blob, "Already exists");
             return Ok(());
         }
@@ -143,71 +137,89 @@ impl<'s> Pull<'_, 's> {
         let _blob_claimed = inner.claim(Claim::Blob(blob.digest));
         let mut slot = Some(inner.fetch_slot());
         self.sources.check_aborted(blob.digest)?;
-        if is_unpacked {
-            self.download_for_peers(blob, &mut slot);
+        let install = |staged: StagedLayer| {
+            self.record_size(diff_id, staged.totals);
+            inner.install_layer(&staged, &mut |notice| self.send_event(notice))
+        };
+        // A corrupt copy counts as missing.
+        if inner.verify_blob(&blob.digest).is_ok() {
+            install(inner.stage_blob(&blob.digest, diff_id)?)?;
         } else {
-            // A corrupt copy counts as missing.
-            let is_stored = inner.verify_blob(&blob.digest).is_ok();
-            if is_stored || !self.download_and_unpack(blob, diff_id, &mut slot)? {
-                let path = inner.blob_path(&blob.digest);
-                let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
-                self.unpack(blob, diff_id, file, &Tail::new(Written::Verified), inner.limits())?;
+            let mut partial = PartialBlob::open(inner, &blob.digest)?;
+            let result = self.fetch((blob, diff_id), &mut partial, &mut slot).and_then(install);
+            let is_complete = partial.bytes() == blob.size && partial.digest() == blob.digest;
+            match result.as_ref().map_err(ImageError::kind) {
+                Ok(()) if is_complete => partial.finish(inner)?,
+                Ok(()) | Err(ErrorKind::NoSpace | ErrorKind::Invalid) => partial.clear()?,
+                Err(_) => {}
             }
+            result?;
         }
         self.send_status(blob, "Pull complete");
         Ok(())
     }
 
-    /// Downloads the blob of a layer that this node has unpacked from a differently compressed
-    /// blob. Only other nodes need it, so a failure does not fail the pull.
-    fn download_for_peers(&self, blob: &Descriptor, slot: &mut Option<FetchSlot<'s>>) {
-        let tail = Tail::new(Written::Discarded);
-        let partial = PartialBlob::open(self.inner, &blob.digest);
-        if let Err(e) = partial.and_then(|it| Download::new(self, blob, it, &tail, slot).run()) {
-            let cause = error_chain::format(&e);
-            warn!("this node cannot serve layer {} to other nodes: {cause}", blob.digest.short());
-        }
-    }
-
-    /// Downloads the blob, and returns whether unpacking it at the same time succeeded.
-    fn download_and_unpack(
+    /// Gets the layer from a peer, or downloads its blob and unpacks that at the same time.
+    fn fetch(
         &self,
-        blob: &Descriptor,
-        diff_id: Digest,
+        layer @ (blob, diff_id): (&Descriptor, Digest),
+        partial: &mut PartialBlob,
         slot: &mut Option<FetchSlot<'s>>,
-    ) -> Result<bool> {
-        let partial = PartialBlob::open(self.inner, &blob.digest)?;
-        let file = partial.reader()?;
-        let tail = Tail::new(Written::Partial(0));
+    ) -> Result<StagedLayer> {
+        let (file, tail) = (partial.reader()?, Tail::new(Written::Partial(0)));
         let mut limits = self.inner.limits().clone();
         limits.layer_bytes_max =
             limits.layer_bytes_max.min(blob.size.saturating_mul(UNVERIFIED_EXPANSION_MAX));
-        let mut is_unpacked = false;
-        let unpack = || match self.unpack(blob, diff_id, file, &tail, &limits) {
-            Ok(()) => is_unpacked = true,
-            Err(e) => debug!("cannot unpack {} during its download: {e}", blob.digest),
-        };
-        thread::scope(|scope| {
+        let mut unpacked = None;
+        let unpack = || unpacked = Some(self.unpack(layer, file, &tail, &limits));
+        let copied = thread::scope(|scope| {
             let thread = thread::Builder::new().name("decompress".to_owned());
             let spawned = thread.spawn_scoped(scope, unpack);
             spawned.map_err(|e| ImageError::io("start a thread for", &self.inner.root, e))?;
-            Download::new(self, blob, partial, &tail, slot).run()
-        })?;
-        Ok(is_unpacked)
+            Download::new(self, layer, partial, &tail, slot).run()
+        });
+        let is_full = |error: &ImageError| error.kind() == ErrorKind::NoSpace;
+        let lacks_room = match (copied, unpacked) {
+            (Ok(Some(staged)), _) | (Ok(None), Some(Ok(staged))) => return Ok(staged),
+            (Ok(None), Some(Err(error))) => {
+                debug!("cannot unpack {} during its download: {error}", blob.digest);
+                is_full(&error)
+            }
+            // The unpacked files are gone now. The rest of the blob tells how much room they need.
+            (Err(error), _) if is_full(&error) && partial.bytes() > 0 => {
+                let tail = Tail::new(Written::Discarded);
+                if let Some(staged) = Download::new(self, layer, partial, &tail, slot).run()? {
+                    return Ok(staged);
+                }
+                true
+            }
+            (result, _) => result.map(|_| false)?,
+        };
+        if lacks_room {
+            let tar = decompress(partial.reader()?).map_err(read_failed)?;
+            let tar = &mut LimitedReader::new(tar, self.inner.limits().layer_bytes_max);
+            let totals = Listing::scan(tar)?.totals;
+            self.record_size(diff_id, totals);
+            self.inner.ensure_room(totals)?;
+        }
+        self.unpack(layer, partial.reader()?, &Tail::new(Written::Verified), self.inner.limits())
     }
 
     fn unpack(
         &self,
-        blob: &Descriptor,
-        diff_id: Digest,
+        (blob, diff_id): (&Descriptor, Digest),
         file: File,
         tail: &Tail,
         limits: &Limits,
-    ) -> Result<()> {
+    ) -> Result<StagedLayer> {
         let mut progress = Progress::new(blob, "Extracting");
         let mut report = |done| progress.report(self, done);
         let mut source = TailReader::new(file, tail, &mut report);
-        self.inner.unpack_layer_within(diff_id, &mut source, limits).map(drop)
+        self.inner.stage_layer(Some(diff_id), &mut source, None, limits)
+    }
+
+    pub(super) fn record_size(&self, diff_id: Digest, totals: Totals) {
+        self.sizes.lock().insert(diff_id, totals);
     }
 
     pub(super) fn send_status(&self, blob: &Descriptor, status: &str) {
@@ -236,6 +248,10 @@ pub(super) struct Progress {
 impl Progress {
     pub(super) fn new(blob: &Descriptor, status: &str) -> Self {
         Self { id: blob.digest.short(), status: status.to_owned(), total: blob.size, last: None }
+    }
+
+    pub(super) fn with_total(self, total: u64) -> Self {
+        Self { total, ..self }
     }
 
     pub(super) fn report(&mut self, pull: &Pull<'_, '_>, done: u64) {

@@ -16,11 +16,11 @@ use skep_model::image::record::{ImageRecord, LayerRecord};
 use skep_model::image::reference::HELLO_NAME;
 use skep_model::image::report::PullEvent;
 
-use super::decode::{HashingReader, digest_of};
 use super::error::{ImageError, Result};
 use super::manifest::read_configuration;
 use super::record::StoredImage;
 use super::store::{Claim, ImageStore};
+use skep_layer::{HashingReader, digest_of};
 
 /// The image that this process last built, and its source binary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,16 +55,15 @@ impl ImageStore {
         *self.inner.hello.lock() = None;
         let image = self.ensure_hello()?;
         let _lease = self.lease(image.id)?;
-        let open = || {
-            let tar = File::open(PROGRAM).and_then(|file| {
-                let bytes = file.metadata()?.len();
-                Ok(layer_tar(file, bytes))
-            });
-            tar.map_err(|e| ImageError::io("read the program", Path::new(PROGRAM), e))
-        };
-        for layer in &image.layers {
-            let _claimed = self.inner.claim(Claim::Layer(layer.diff_id));
-            self.inner.repair_layer_from(layer.diff_id, open, progress)?;
+        let inner = &self.inner;
+        for layer in image.layers.iter().filter(|layer| !inner.is_intact(&layer.diff_id)) {
+            let _claimed = inner.claim(Claim::Layer(layer.diff_id));
+            let tar = File::open(PROGRAM).and_then(|file| Ok((file.metadata()?.len(), file)));
+            let (bytes, file) =
+                tar.map_err(|e| ImageError::io("read the program", Path::new(PROGRAM), e))?;
+            let tar = &mut layer_tar(file, bytes);
+            let staged = inner.stage_layer(Some(layer.diff_id), tar, None, inner.limits())?;
+            inner.install_layer(&staged, progress)?;
         }
         Ok(())
     }
@@ -101,8 +100,8 @@ impl ImageStore {
             std::io::copy(&mut hashing, &mut std::io::sink()).map_err(io)?;
             (hashing.finish().0, None)
         } else {
-            let (temp, layer) = inner.stage_layer(None, &mut tar, inner.limits())?;
-            (layer.diff_id, Some((temp, layer)))
+            let staged = inner.stage_layer(None, &mut tar, None, inner.limits())?;
+            (staged.layer.diff_id, Some(staged))
         };
         let config = self.hello_config(&binary, diff_id);
         let id = digest_of(config.as_bytes());
@@ -111,10 +110,14 @@ impl ImageStore {
             let _claimed = inner.claim(Claim::Layer(diff_id));
             match (inner.layer(&diff_id)?, staged) {
                 (Some(layer), _) => layer,
-                (None, Some((temp, layer))) => inner.publish_layer(&temp, layer)?,
-                (None, None) => {
-                    let file = File::open(path).map_err(io)?;
-                    inner.unpack_layer(diff_id, layer_tar(file, binary.bytes))?
+                (None, staged) => {
+                    let stage = || {
+                        let tar = &mut layer_tar(File::open(path).map_err(io)?, binary.bytes);
+                        inner.stage_layer(Some(diff_id), tar, None, inner.limits())
+                    };
+                    let staged = staged.map_or_else(stage, Ok)?;
+                    inner.install_layer(&staged, &mut |_| {})?;
+                    staged.layer
                 }
             }
         };

@@ -36,7 +36,7 @@ impl ImageStore {
         Ok((id, assign_sizes(raw.history.unwrap_or_default(), sizes)))
     }
 
-    /// The ID and the layer sizes. The layers are not unpacked, so these are the sizes of the blobs.
+    /// The ID and the layer sizes.
     fn other_platform(
         &self,
         name: &str,
@@ -47,15 +47,15 @@ impl ImageStore {
         let mut variants = root.map(|root| self.inner.read_variants(root)).unwrap_or_default();
         variants.retain(|variant| self.inner.is_complete(variant));
         let found = variants.iter().find(|variant| platform.rank(&variant.platform) == Some(0));
-        let Some((id, layers)) = found.and_then(|variant| variant.blobs.split_first()) else {
+        let Some((id, variant)) = found.and_then(|variant| Some((variant.id()?, variant))) else {
             return Err(ImageError::PlatformMismatch {
                 name: name.to_owned(),
                 requested: platform.to_string(),
                 actual: image.platform.to_string(),
             });
         };
-        let size = |blob| self.inner.blob_path(blob).metadata().map_or(0, |meta| meta.len());
-        Ok((*id, layers.iter().map(size).collect()))
+        let size = |(blob, diff_id)| Ok(self.inner.ensure_layer(diff_id, Some(blob))?.bytes);
+        Ok((id, variant.layers().map(size).collect::<Result<_>>()?))
     }
 }
 

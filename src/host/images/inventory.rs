@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
 
 use super::error::{ImageError, Result};
+use super::recipes::rebuild;
 use super::record::Origin;
 use super::store::{ImageStore, not_found};
 use super::variants::Variant;
@@ -25,7 +26,7 @@ pub struct Holding {
     pub tags: Vec<String>,
     /// The platforms whose documents and layers are all stored.
     pub platforms: Vec<Platform>,
-    /// The disk space that one platform needs, for blobs and unpacked layers.
+    /// The disk space that one platform needs.
     pub bytes: u64,
     /// No registry is known to have the image: a user loaded it here or on the node it came from.
     pub loaded: bool,
@@ -79,14 +80,14 @@ impl ImageStore {
             }
         }
         let holdings = state.roots.by_digest.iter().filter_map(|(digest, root)| {
-            let packed = root.variants.iter().map(|variant| variant.bytes).max()?;
+            root.variants.first()?;
             let layers = &state.images.get(&root.id)?.layers;
             let holding = Holding {
                 digest: *digest,
                 id: root.id,
                 tags: tags.remove(digest).unwrap_or_default(),
                 platforms: Vec::new(),
-                bytes: layers.iter().fold(packed, |sum, layer| sum.saturating_add(layer.bytes)),
+                bytes: layers.iter().fold(0, |sum, layer| sum.saturating_add(layer.bytes)),
                 loaded: root.is_loaded(),
                 original: root.origin == Origin::Archive,
             };
@@ -102,27 +103,32 @@ impl ImageStore {
         self.inner.document_cache.manifest(root, manifest, self.inner.limits())
     }
 
-    /// Opens the document `root`, or a manifest, configuration or layer that it references.
+    /// Opens the document `root`, or a manifest, configuration or layer blob that it references, at
+    /// `offset`. A blob that is not compressed is rebuilt from its layer.
     ///
     /// # Errors
     /// The blob does not belong to that image, or is not stored.
-    pub fn open_blob(&self, root: &Digest, blob: &Digest) -> Result<File> {
-        let references = |variant: &Variant| variant.digests().any(|digest| digest == *blob);
-        let state = self.inner.state.lock();
-        let found = state.roots.by_digest.get(root);
-        let is_reachable =
-            found.is_some_and(|it| root == blob || it.variants.iter().any(references));
-        drop(state);
-        let is_reachable =
-            is_reachable || self.inner.loaded_variant(*root).is_some_and(|it| references(&it));
+    pub fn open_blob(&self, root: &Digest, blob: &Digest, offset: u64) -> Result<Box<dyn Read>> {
+        let variants = self.inner.variants_of(root);
+        let is_root = root == blob && self.inner.state.lock().roots.by_digest.contains_key(root);
         let missing = || not_found(&format!("blob {blob} of {root}"));
-        if !is_reachable {
+        if !is_root && !variants.iter().any(|it| it.manifest == *blob || it.blobs.contains(blob)) {
             return Err(missing());
         }
         let path = self.inner.blob_path(blob);
-        File::open(&path).map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => missing(),
-            _ => ImageError::io("open", &path, e),
-        })
+        let failed = |e| ImageError::io("read", &path, e);
+        match File::open(&path) {
+            Ok(mut file) => {
+                file.seek(SeekFrom::Start(offset)).map_err(failed)?;
+                Ok(Box::new(file))
+            }
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(failed(e)),
+            Err(_) if self.inner.has_recipe(blob) => {
+                let mut tar = rebuild(&self.inner.layer_directory(blob))?;
+                io::copy(&mut (&mut tar).take(offset), &mut io::sink()).map_err(failed)?;
+                Ok(Box::new(tar))
+            }
+            Err(_) => Err(missing()),
+        }
     }
 }

@@ -1,25 +1,47 @@
 //! Unpacked layers. Each is built in `tmp`, synced and renamed, so a published layer is always
 //! complete.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use log::warn;
 use nix::unistd::syncfs;
 use skep_base::io_error::ignore_not_found;
+use skep_layer::Totals;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::LayerRecord;
+use skep_model::image::report::PullEvent;
+use skep_model::protocol::peer::BASES_MAX;
 use skep_os::failpoint;
 use skep_os::failpoint::Point;
 
 use super::error::{ImageError, Result};
 use super::limits::Limits;
+use super::recipes::{FILES, RECIPE};
 use super::record::{self, StoredLayer};
+use super::siblings::Siblings;
 use super::store::{Claim, Inner, TempPath, not_found};
-use super::unpack::unpack;
+use super::unpack::{Unpacked, unpack};
+
+/// A layer's directory in `tmp`. It is removed on drop, unless it was installed.
+pub(super) struct StagedLayer {
+    pub(super) temp: TempPath,
+    pub(super) layer: StoredLayer,
+    pub(super) totals: Totals,
+}
+
+impl StagedLayer {
+    pub(super) fn sync(&self) -> Result<()> {
+        let sync = || -> io::Result<()> { Ok(syncfs(File::open(&self.temp.0)?)?) };
+        sync().map_err(|e| ImageError::io("sync", &self.temp.0, e))?;
+        failpoint::hit(Point::ImageSynced);
+        Ok(())
+    }
+}
 
 impl Inner {
     /// An unpacked layer's metadata; `None` if the layer is absent.
@@ -43,78 +65,103 @@ impl Inner {
         Ok(Some(layer))
     }
 
-    /// Unpacks an absent layer. The caller must hold its claim. `expected` is the diff id from the
-    /// image configuration.
-    pub(super) fn unpack_layer(
-        &self,
-        expected: Digest,
-        mut source: impl Read,
-    ) -> Result<StoredLayer> {
-        self.unpack_layer_within(expected, &mut source, self.limits())
+    pub(super) fn layer_directory(&self, diff_id: &Digest) -> PathBuf {
+        self.root.join("layers").join(diff_id.hex())
     }
 
-    /// Like `unpack_layer`, with other limits than the store's.
-    pub(super) fn unpack_layer_within(
-        &self,
-        expected: Digest,
-        source: &mut dyn Read,
-        limits: &Limits,
-    ) -> Result<StoredLayer> {
-        let (temp, layer) = self.stage_layer(Some(expected), source, limits)?;
-        self.publish_layer(&temp, layer)
+    pub(super) fn layer_fs(&self, diff_id: &Digest) -> PathBuf {
+        self.layer_directory(diff_id).join(FILES)
     }
 
-    /// Moves a staged layer into the store. The caller must hold its claim.
-    pub(super) fn publish_layer(&self, temp: &TempPath, layer: StoredLayer) -> Result<StoredLayer> {
-        // Leftovers of a layer whose files are gone would block the rename.
-        let path = self.root.join("layers").join(layer.diff_id.hex());
-        let leftovers = self.temp("remains");
-        let moved = ignore_not_found(fs::rename(&path, &leftovers.0));
-        moved.map_err(|e| ImageError::io("move away", &path, e))?;
-        self.publish(&temp.0, &path)?;
-        Ok(layer)
+    /// Whether the layer's tar stream can be rebuilt. Earlier releases stored no recipes.
+    pub(super) fn has_recipe(&self, diff_id: &Digest) -> bool {
+        self.layer_directory(diff_id).join(RECIPE).is_file() && self.layer_fs(diff_id).is_dir()
     }
 
-    /// Builds a layer's directory in `tmp`, verifies its diff id if that is known, and syncs it.
+    /// The stored layers that a new one is most likely to resemble, newest first.
+    pub(super) fn recent_layers(&self) -> Vec<Digest> {
+        let items = fs::read_dir(self.root.join("layers")).into_iter().flatten().flatten();
+        let mut layers = Vec::from_iter(items.filter_map(|item| {
+            let diff_id = Digest::from_hex(item.file_name().to_str()?)?;
+            Some((Reverse(item.metadata().ok()?.modified().ok()?), diff_id))
+        }));
+        layers.sort_unstable();
+        layers.into_iter().take(BASES_MAX).map(|(_, diff_id)| diff_id).collect()
+    }
+
+    /// Builds a layer's directory in `tmp`, and verifies its diff ID if that is known. `base` is the
+    /// stored layer that it is most likely to share files with.
     pub(super) fn stage_layer(
         &self,
         expected: Option<Digest>,
         source: &mut dyn Read,
+        base: Option<Digest>,
         limits: &Limits,
-    ) -> Result<(TempPath, StoredLayer)> {
+    ) -> Result<StagedLayer> {
         let temp = self.temp("layer");
-        let fs_path = temp.0.join("fs");
+        let fs_path = temp.0.join(FILES);
         fs::create_dir_all(&fs_path).map_err(|e| ImageError::io("create", &fs_path, e))?;
         set_mode(&fs_path, 0o755)?;
-        let unpacked = unpack(source, &fs_path, limits)?;
+        let siblings = base.or(expected).into_iter().chain(self.recent_layers());
+        let siblings = Siblings::new(siblings.map(|it| self.layer_directory(&it)).collect());
+        let Unpacked { diff_id, bytes, totals } = unpack(source, &temp.0, siblings, limits)?;
         failpoint::hit(Point::ImageUnpacked);
-        let diff_id = unpacked.diff_id;
-        if let Some(expected) = expected.filter(|expected| *expected != diff_id) {
-            let what = "the unpacked layer".to_owned();
-            return Err(ImageError::DigestMismatch { what, expected, actual: diff_id });
+        if let Some(expected) = expected {
+            verify_diff_id(expected, diff_id)?;
         }
-        let layer = StoredLayer { diff_id, bytes: unpacked.bytes };
+        let layer = StoredLayer { diff_id, bytes };
         record::write_unsynced(&temp.0.join("layer"), &layer)?;
-        let sync = || -> io::Result<()> { Ok(syncfs(File::open(&temp.0)?)?) };
-        sync().map_err(|e| ImageError::io("sync", &temp.0, e))?;
-        failpoint::hit(Point::ImageSynced);
-        Ok((temp, layer))
+        Ok(StagedLayer { temp, layer, totals })
     }
 
-    /// Unpacks a layer again whose directory is gone.
-    pub(super) fn restore_layer(&self, layer: &LayerRecord) -> Result<()> {
-        let _claimed = self.claim(Claim::Layer(layer.diff_id));
-        if self.layer(&layer.diff_id)?.is_some() {
-            return Ok(());
-        }
-        let missing = || not_found(&format!("layer {}", layer.diff_id));
-        let blob = layer.blob.ok_or_else(missing)?;
-        let path = self.blob_path(&blob);
-        warn!("layer {} is missing: unpacking it again", layer.diff_id);
-        self.verify_blob(&blob)?;
-        let file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
-        self.unpack_layer(layer.diff_id, file).map(drop)
+    pub(super) fn stage_blob(&self, blob: &Digest, diff_id: Digest) -> Result<StagedLayer> {
+        let path = self.blob_path(blob);
+        let mut file = File::open(&path).map_err(|e| ImageError::io("open", &path, e))?;
+        self.stage_layer(Some(diff_id), &mut file, None, self.limits())
     }
+
+    /// Moves a staged layer into the store, or repairs the stored one with it. The caller must hold
+    /// the layer's claim.
+    pub(super) fn install_layer(
+        &self,
+        staged: &StagedLayer,
+        progress: &mut dyn FnMut(PullEvent),
+    ) -> Result<()> {
+        if self.layer(&staged.layer.diff_id)?.is_some() {
+            return self.repair_layer(staged, progress);
+        }
+        staged.sync()?;
+        // Leftovers of a layer whose files are gone would block the rename.
+        let path = self.layer_directory(&staged.layer.diff_id);
+        let leftovers = self.temp("remains");
+        let moved = ignore_not_found(fs::rename(&path, &leftovers.0));
+        moved.map_err(|e| ImageError::io("move away", &path, e))?;
+        self.publish(&staged.temp.0, &path)
+    }
+
+    /// Returns a layer's metadata. A layer whose directory is missing is unpacked from its blob.
+    pub(super) fn ensure_layer(
+        &self,
+        diff_id: Digest,
+        blob: Option<Digest>,
+    ) -> Result<StoredLayer> {
+        let _claimed = self.claim(Claim::Layer(diff_id));
+        if let Some(layer) = self.layer(&diff_id)? {
+            return Ok(layer);
+        }
+        let blob = blob.filter(|blob| self.has_blob(blob));
+        let blob = blob.ok_or_else(|| not_found(&format!("layer {diff_id}")))?;
+        self.verify_blob(&blob)?;
+        let staged = self.stage_blob(&blob, diff_id)?;
+        self.install_layer(&staged, &mut |_| {}).map(|()| staged.layer)
+    }
+}
+
+pub(super) fn verify_diff_id(expected: Digest, actual: Digest) -> Result<()> {
+    if actual == expected {
+        return Ok(());
+    }
+    Err(ImageError::DigestMismatch { what: "the unpacked layer".to_owned(), expected, actual })
 }
 
 /// Layers from top to bottom, deduplicated, because overlayfs rejects a repeated directory. Keeping

@@ -5,7 +5,6 @@
 //! It is used for the images that `index.json` omits or describes differently.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -14,17 +13,20 @@ use skep_model::image::digest::Digest;
 use skep_model::image::reference::Reference;
 
 use super::blobs::{BlobWriter, Staged};
-use super::decode::digest_of;
-use super::error::{ImageError, Result, read_failed};
+use super::error::{ImageError, Result};
 use super::manifest::{self, Descriptor, Document, Manifest};
 use super::pull::check_configuration;
-use super::staging::{Archive, blob_name};
+use super::staging::{Archive, ArchiveFile, blob_name};
 use super::variants::{VARIANTS_MAX, is_linux_image};
+use skep_layer::digest_of;
 
 /// The annotation with an image's full name.
 pub(super) const ANNOTATION_NAME: &str = "io.containerd.image.name";
 /// The annotation with an image's tag or full name.
 pub(super) const ANNOTATION_REF: &str = "org.opencontainers.image.ref.name";
+/// The annotation with the digest that an image had before `save` decompressed its layers. The
+/// archive has the documents of both versions.
+pub(super) const ANNOTATION_ORIGINAL: &str = "skep.original-digest";
 
 /// An entry of `manifest.json`.
 #[derive(Default, Serialize)]
@@ -42,8 +44,7 @@ pub(super) struct ArchiveImage<'a> {
     pub(super) names: Vec<Reference>,
     /// The root document, if it is not a file of the archive.
     pub(super) generated: Option<Staged>,
-    /// The files to store as blobs.
-    pub(super) files: Vec<&'a Staged>,
+    pub(super) files: Vec<&'a ArchiveFile>,
     /// The configuration and layer digests of each platform that is present.
     variants: Vec<Vec<Digest>>,
 }
@@ -133,6 +134,7 @@ impl Archive<'_> {
             let mut image = self.generated_image(&manifest::index_json(group), names)?;
             return self.add_present_variants(&mut image, group).map(|()| image);
         };
+        let entry = &self.original(entry).unwrap_or_else(|| entry.clone());
         let (files, variants) = (vec![self.blob(entry)?], Vec::new());
         let mut image =
             ArchiveImage { root: entry.digest, names, generated: None, files, variants };
@@ -144,6 +146,12 @@ impl Archive<'_> {
             }
         }
         Ok(image)
+    }
+
+    fn original(&self, entry: &Descriptor) -> Option<Descriptor> {
+        let digest = entry.annotations.get(ANNOTATION_ORIGINAL)?.parse().ok()?;
+        let size = self.file(&blob_name(&digest)).ok()?.bytes;
+        Some(Descriptor { digest, size, ..entry.clone() })
     }
 
     fn oci_document(&self, entry: &Descriptor) -> Result<Document> {
@@ -166,7 +174,7 @@ impl Archive<'_> {
             let Document::Image(manifest) = self.oci_document(entry)? else {
                 return Err(ImageError::manifest(what, "an index inside an index inside an index"));
             };
-            if manifest.blobs().all(is_present) {
+            if is_present(&manifest.config) && self.has_layers(&manifest)? {
                 image.files.push(self.blob(entry)?);
                 self.add_variant(image, &manifest)?;
             }
@@ -185,14 +193,27 @@ impl Archive<'_> {
     }
 
     fn add_variant<'a>(&'a self, image: &mut ArchiveImage<'a>, manifest: &Manifest) -> Result<()> {
-        self.blob(&manifest.config)?;
-        let config = self.document(&blob_name(&manifest.config.digest))?;
-        check_configuration(&config, manifest, &format!("image {}", manifest.config.digest))?;
-        for blob in manifest.blobs() {
-            image.files.push(self.blob(blob)?);
+        image.files.push(self.blob(&manifest.config)?);
+        for (blob, diff_id) in manifest.layers.iter().zip(self.diff_ids(manifest)?) {
+            let file = self.layer_file(blob, diff_id)?;
+            file.verify_layer(diff_id)?;
+            image.files.push(file);
         }
         image.variants.push(manifest.blobs().map(|blob| blob.digest).collect());
         Ok(())
+    }
+
+    fn has_layers(&self, manifest: &Manifest) -> Result<bool> {
+        let mut layers = manifest.layers.iter().zip(self.diff_ids(manifest)?);
+        Ok(layers.all(|(blob, diff_id)| {
+            self.has(&blob_name(&blob.digest)) || self.layer_file(blob, diff_id).is_ok()
+        }))
+    }
+
+    fn diff_ids(&self, manifest: &Manifest) -> Result<Vec<Digest>> {
+        let id = self.blob(&manifest.config)?.digest;
+        let config = self.document(&blob_name(&id))?;
+        Ok(check_configuration(&config, manifest, &format!("image {id}"))?.diff_ids)
     }
 
     fn docker_image(&self, entry: &DockerEntry) -> Result<ArchiveImage<'_>> {
@@ -212,11 +233,20 @@ impl Archive<'_> {
         let mut manifest = Manifest { config, layers: Vec::new() };
         for name in &entry.layers {
             let file = self.file(name)?;
-            let media_type = layer_media_type(&mut file.open(self.store)?)?;
-            manifest.layers.push(Descriptor::new(media_type, file.digest, file.bytes));
+            let named = Digest::from_hex(name.trim_prefix("blobs/sha256/"));
+            if let Some(expected) = named.filter(|expected| *expected != file.digest) {
+                let what = format!("layer {name}");
+                return Err(ImageError::DigestMismatch { what, expected, actual: file.digest });
+            }
+            manifest.layers.push(Descriptor::new("", file.digest, file.bytes));
             files.push(file);
         }
-        check_configuration(&config_bytes, &manifest, &format!("image {digest}"))?;
+        let configuration =
+            check_configuration(&config_bytes, &manifest, &format!("image {digest}"))?;
+        let layers = manifest.layers.iter_mut().zip(&files[1..]);
+        for ((layer, file), diff_id) in layers.zip(configuration.diff_ids) {
+            file.verify_layer(diff_id)?.media_type().clone_into(&mut layer.media_type);
+        }
         let tags = entry.repo_tags.iter().flatten();
         let names = tags.map(|tag| Ok(Reference::parse(tag)?.with_default_tag()));
         let image = self.generated_image(&manifest.to_json(), names.collect::<Result<_>>()?)?;
@@ -258,7 +288,8 @@ fn group_entries(index: Vec<Descriptor>, separate_unnamed: bool) -> Vec<Vec<Desc
 /// Adds an image of `manifest.json`. If it is already listed, only its tags are added.
 fn merge<'a>(images: &mut Vec<ArchiveImage<'a>>, entry: ArchiveImage<'a>) {
     let Some(blobs) = entry.variants.first() else { return };
-    let Some(position) = images.iter().position(|image| image.variants.contains(blobs)) else {
+    let has_image = |image: &ArchiveImage<'_>| image.variants.iter().any(|it| it[0] == blobs[0]);
+    let Some(position) = images.iter().position(has_image) else {
         images.push(entry);
         return;
     };
@@ -273,17 +304,6 @@ fn check_limit(what: &str, count: usize, max: usize, unit: &'static str) -> Resu
         return Err(ImageError::Limit { what: what.to_owned(), limit: max as u64, unit });
     }
     Ok(())
-}
-
-/// Detects a layer's media type from its first bytes.
-fn layer_media_type(layer: &mut dyn Read) -> Result<&'static str> {
-    let mut magic = Vec::new();
-    layer.take(4).read_to_end(&mut magic).map_err(read_failed)?;
-    Ok(match magic[..] {
-        [0x1f, 0x8b, ..] => "application/vnd.oci.image.layer.v1.tar+gzip",
-        [0x28, 0xb5, 0x2f, 0xfd] => "application/vnd.oci.image.layer.v1.tar+zstd",
-        _ => "application/vnd.oci.image.layer.v1.tar",
-    })
 }
 
 /// The image name from an OCI layout's annotations. A bare tag does not count.

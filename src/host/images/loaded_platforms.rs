@@ -1,7 +1,7 @@
 //! The single platforms of a loaded index. A service with `platform` is pinned to the manifest of one.
 //!
-//! A load stores the blobs of every platform, but makes a record only for this node's. Another
-//! platform becomes an image of its own when it is first pulled, which reads only the stored blobs.
+//! A load stores the layers of every platform, but makes a record only for this node's. Another
+//! platform becomes an image of its own when it is first pulled, which needs no other node.
 //! Until then, it is described and served to other nodes from the index.
 
 use skep_model::image::digest::Digest;

@@ -4,16 +4,16 @@
 //! On disk, below the root given to [`ImageStore::open`] (mode 0700: layers hold setuid files and
 //! devices that only containers may reach):
 //!
-//! - `blobs/sha256/<hex>`: manifests, configurations and compressed layers as received;
-//! - `layers/<diff id>/fs`: unpacked layers, each next to a small state file `layer`, and to the
-//!   damaged files that `repair` has replaced;
+//! - `blobs/sha256/<hex>`: manifests and configurations, and for a while layers (`layer_blobs`);
+//! - `layers/<diff id>/fs`: unpacked layers, each next to its `recipe`, a small state file `layer`,
+//!   and the damaged files that `repair` has replaced;
 //! - `records/<image id>`, `names` and `roots` (with previous versions `*.prev`): state files;
 //! - `partial/<hex>`: unfinished downloads, unverified, kept for the next pull;
 //! - `tmp/`: files being created or removed; emptied at startup.
 //!
 //! **Invariant:** everything outside `tmp` and `partial` is complete and durable, because it is
 //! synced before it is renamed into place. **Invariant:** anything reachable from a record or a
-//! root, or pinned by a running operation, is never removed. Only `gc` removes.
+//! root, or pinned by a running operation, is never removed. Only `gc` removes images.
 //!
 //! Threads: every call blocks the calling thread, and a pull spawns at most nine more. One lock
 //! guards names, records, leases and pins. It is never held while downloading or unpacking.
@@ -22,7 +22,7 @@ mod active_pulls;
 mod auth;
 mod blobs;
 mod compare;
-pub(crate) mod decode;
+mod copy;
 mod distribution;
 mod document_cache;
 mod documents;
@@ -33,6 +33,7 @@ mod gc;
 mod hello;
 mod history;
 mod inventory;
+mod layer_blobs;
 mod layers;
 mod layout;
 mod limits;
@@ -40,16 +41,21 @@ mod load;
 mod loaded_platforms;
 mod manifest;
 mod partial;
+mod patches;
 mod pipe;
 mod pressure;
 mod pull;
+mod receive;
+mod recipes;
 mod record;
 mod recover;
 mod registry;
 mod repair;
+mod room;
 mod roots;
 mod save;
 mod service_tags;
+mod siblings;
 mod sources;
 mod staging;
 mod store;

@@ -16,12 +16,11 @@ use skep_base::io_error::ignore_not_found;
 use skep_model::image::digest::Digest;
 
 use super::blobs::COPY_BYTES;
-use super::decode::finish;
 use super::error::{ImageError, Result};
 use super::gc::needed_digests;
 use super::limits::SpaceGuard;
 use super::store::{ImageStore, Inner, State, TempPath};
-use super::writeback::Writeback;
+use skep_layer::finish_digest;
 
 /// The directory's name, below the store's root.
 pub(super) const DIRECTORY: &str = "partial";
@@ -36,7 +35,6 @@ pub(super) struct PartialBlob {
     context: Context,
     bytes: u64,
     space: SpaceGuard,
-    writeback: Writeback,
 }
 
 impl PartialBlob {
@@ -46,8 +44,7 @@ impl PartialBlob {
         let path = inner.partial_path(digest);
         let file = OpenOptions::new().read(true).append(true).create(true).open(&path);
         let file = file.map_err(|e| ImageError::io("create", &path, e))?;
-        let (context, writeback) = (Context::new(&SHA256), Writeback::default());
-        let mut partial = Self { path, file, context, bytes: 0, space, writeback };
+        let mut partial = Self { path, file, context: Context::new(&SHA256), bytes: 0, space };
         if let Err(e) = partial.hash_existing() {
             warn!("cannot read {}: {e}: downloading it again", partial.path.display());
             partial.clear()?;
@@ -78,13 +75,12 @@ impl PartialBlob {
 
     /// The digest of the bytes so far.
     pub(super) fn digest(&self) -> Digest {
-        finish(self.context.clone())
+        finish_digest(self.context.clone())
     }
 
     pub(super) fn append(&mut self, data: &[u8]) -> Result<()> {
         self.space.consume(data.len() as u64)?;
         self.file.write_all(data).map_err(|e| ImageError::io("write", &self.path, e))?;
-        self.writeback.wrote(&self.file, data.len());
         self.context.update(data);
         self.bytes += data.len() as u64;
         Ok(())
@@ -97,8 +93,11 @@ impl PartialBlob {
         Ok(())
     }
 
-    /// Syncs the file and publishes it under the digest of its content.
-    pub(super) fn publish(&self, inner: &Inner) -> Result<()> {
+    /// Call this once the layer is installed. Publishes the blob if the store keeps blobs.
+    pub(super) fn finish(mut self, inner: &Inner) -> Result<()> {
+        if !inner.keeps_blobs() {
+            return self.clear();
+        }
         self.file.sync_all().map_err(|e| ImageError::io("sync", &self.path, e))?;
         inner.publish(&self.path, &inner.blob_path(&self.digest()))
     }
@@ -129,22 +128,16 @@ impl Inner {
         self.root.join(DIRECTORY).join(digest.hex())
     }
 
-    /// Runs at startup. If a pull was interrupted, the blobs that it had completed have no record
-    /// yet. They become partial downloads, so that they are neither collected nor fetched again.
+    /// Runs at startup. If a pull was interrupted, the layers that it had completed have no record
+    /// yet. They are kept like its partial downloads, so that they are not fetched again.
     pub(super) fn keep_unfinished_pulls(&self) -> Result<()> {
         let directory = self.root.join(DIRECTORY);
         let io = |e| ImageError::io("keep downloads in", &directory, e);
-        if fs::read_dir(&directory).map_err(io)?.next().is_none() {
-            return Ok(());
-        }
-        let needed = needed_digests(&self.state.lock());
-        for (digest, path, _) in self.list_blobs()? {
-            if !needed.contains(&digest)
-                && let Err(e) = fs::rename(&path, self.partial_path(&digest))
-            {
-                // A full disk must not prevent the start. The blob is collected instead.
-                warn!("cannot keep {} for the next pull: {e}", path.display());
-            }
+        if fs::read_dir(&directory).map_err(io)?.next().is_some() {
+            let needed = needed_digests(&self.state.lock());
+            let blobs = self.list_blobs()?.into_iter().map(|(digest, ..)| digest);
+            let stored = blobs.chain(self.recent_layers());
+            self.set_interrupted(stored.filter(|digest| !needed.contains(digest)), true);
         }
         Ok(())
     }

@@ -16,8 +16,7 @@ use skep_model::image::record::LayerRecord;
 use skep_model::image::reference::Reference;
 
 use super::error::Result;
-use super::limits::{SpaceGuard, disk_space};
-use super::manifest::Descriptor;
+use super::limits::disk_space;
 use super::store::{ImageStore, Inner};
 
 /// How long the disk counts as full after an image has not fitted. Its partial download is removed,
@@ -134,33 +133,6 @@ impl ImageStore {
 }
 
 impl Inner {
-    /// Fails if these layers, given as blob and diff ID, cannot fit even after a collection. A pull
-    /// then neither downloads nor removes anything in vain.
-    pub(super) fn make_room_for(&self, layers: &[(&Descriptor, Digest)]) -> Result<()> {
-        let mut bytes = 0_u64;
-        for (blob, diff_id) in layers {
-            if !self.has_blob(&blob.digest) {
-                let partial = self.partial_path(&blob.digest).metadata().map_or(0, |it| it.len());
-                bytes = bytes.saturating_add(blob.size.saturating_sub(partial));
-            }
-            if self.layer(diff_id)?.is_none() {
-                // A lower bound: a layer's files are rarely smaller than its blob.
-                bytes = bytes.saturating_add(blob.size / 10 * 9);
-            }
-        }
-        if bytes == 0 {
-            return Ok(());
-        }
-        SpaceGuard::with_room_for(&self.root, self.limits(), bytes).map(drop)
-    }
-
-    /// The space that optional downloads may use without a collection. It excludes the reserve and
-    /// room for the documents of the pull.
-    pub(super) fn spare_bytes(&self) -> Result<u64> {
-        let disk = disk_space(&self.root, self.limits().disk_reserve_bytes)?;
-        Ok(disk.free.saturating_sub(disk.reserve).saturating_sub(self.limits().document_bytes_max))
-    }
-
     /// Records that an image is used now. The time is not synced, since it only orders removals.
     pub(super) fn mark_used(&self, id: &Digest) {
         let record = File::open(self.record_path(id));

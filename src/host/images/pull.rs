@@ -1,7 +1,7 @@
 //! Pulls an image from other nodes or its registry: first the documents, then the missing layers,
 //! and finally the record and names.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -13,7 +13,6 @@ use skep_model::image::reference::Reference;
 use skep_model::image::report::PullEvent;
 
 use super::auth::Credentials;
-use super::decode::digest_of;
 use super::documents::Documents;
 use super::error::{ImageError, Result};
 use super::fetch_layers::fetch_layers;
@@ -22,7 +21,8 @@ use super::partial;
 use super::record::{Origin, StoredImage};
 use super::registry::{RegistryConfig, Session};
 use super::sources::{PeerCopies, Sources};
-use super::store::{Claim, ImageStore, Inner};
+use super::store::{ImageStore, Inner};
+use skep_layer::digest_of;
 
 /// What to pull, and from where.
 pub struct PullRequest<'a> {
@@ -233,18 +233,18 @@ impl Inner {
         pins.add(configuration.diff_ids.iter().copied());
         let layers = manifest.layers.iter().zip(configuration.diff_ids.iter().copied());
         let layers: Vec<_> = layers.collect();
-        let mut unpacked = BTreeMap::new();
-        if request.verify_stored {
-            for (blob, diff_id) in &layers {
-                self.remove_if_damaged(&blob.digest)?;
-                unpacked.extend(self.layer(diff_id)?.map(|_| (*diff_id, blob.digest)));
+        let mut damaged = BTreeSet::new();
+        for (blob, diff_id) in layers.iter().filter(|_| request.verify_stored) {
+            sources.check_aborted(blob.digest)?;
+            self.remove_if_damaged(&blob.digest)?;
+            if self.layer(diff_id)?.is_some() && !self.is_intact(diff_id) {
+                damaged.insert(*diff_id);
             }
         }
-        let fetched = fetch_layers(self, sources, &layers, progress);
+        let fetched = fetch_layers(self, sources, (&layers, &damaged), progress);
         let digests = layers.iter().flat_map(|(blob, diff_id)| [blob.digest, *diff_id]);
         self.set_interrupted(digests, fetched.as_ref().is_err_and(is_resumable));
         fetched?;
-        self.repair_layers(unpacked, sources, progress)?;
 
         self.store_blob(&id, &config_bytes)?;
         self.store_blob(&manifest_digest, &manifest_bytes)?;
@@ -263,30 +263,6 @@ impl Inner {
         };
         progress(PullEvent::new(None, status));
         Ok(record)
-    }
-
-    /// Repairs the layers, given as diff ID and blob, that were unpacked before the pull.
-    fn repair_layers(
-        &self,
-        layers: BTreeMap<Digest, Digest>,
-        sources: &Sources<'_>,
-        progress: &mut dyn FnMut(PullEvent),
-    ) -> Result<()> {
-        for (diff_id, blob) in layers {
-            sources.check_aborted(blob)?;
-            if self.has_blob(&blob) {
-                let _claimed = self.claim(Claim::Layer(diff_id));
-                self.repair_layer(diff_id, &blob, progress)?;
-            } else {
-                let warning = format!(
-                    "WARNING: layer {} was not checked for damage, because its download failed or \
-                     did not fit. The daemon's log has the cause.",
-                    blob.short()
-                );
-                progress(PullEvent::new(None, warning));
-            }
-        }
-        Ok(())
     }
 
     /// Builds the record of an image whose layers are all stored.

@@ -11,11 +11,11 @@ use skep_base::io_error::ignore_not_found;
 use skep_model::image::digest::Digest;
 use skep_model::image::record::LayerRecord;
 
-use super::decode::digest_of;
 use super::error::Result;
 use super::manifest::{self, Document};
 use super::record::{self, StoredImage, StoredNames};
-use super::store::{Inner, State, not_found};
+use super::store::{Inner, State};
+use skep_layer::digest_of;
 
 impl Inner {
     /// Reads all records. An image is removed after its names, so a name without a record means
@@ -96,16 +96,8 @@ impl Inner {
         let blob_of = |index: usize| Some(found.as_ref()?.1.layers.get(index)?.digest);
         let mut layers = Vec::new();
         for (index, diff_id) in configuration.diff_ids.iter().enumerate() {
-            let blob = blob_of(index);
-            let bytes = match self.layer(diff_id)? {
-                Some(layer) => layer.bytes,
-                // An image for another platform is not unpacked.
-                None => {
-                    let file = blob.and_then(|blob| fs::File::open(self.blob_path(&blob)).ok());
-                    let file = file.ok_or_else(|| not_found(&diff_id.to_string()))?;
-                    self.measure_layer(*diff_id, file)?
-                }
-            };
+            let blob = blob_of(index).filter(|blob| self.has_blob(blob));
+            let bytes = self.ensure_layer(*diff_id, blob)?.bytes;
             layers.push(LayerRecord { diff_id: *diff_id, blob, bytes });
         }
         Ok(StoredImage {

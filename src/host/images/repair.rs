@@ -6,12 +6,13 @@
 //! are removed with the layer, or when the store opens after a reboot.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::path::Path;
 
 use log::warn;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
+use skep_layer::HashingReader;
 use skep_model::image::digest::Digest;
 use skep_model::image::report::PullEvent;
 use skep_os::tree::remove_tree;
@@ -19,45 +20,47 @@ use skep_os::{clock, entropy};
 
 use super::compare::differences;
 use super::error::{ImageError, Result};
+use super::layers::StagedLayer;
+use super::recipes::{FILES, RECIPE, rebuild};
 use super::record::{self, Stored, StoredNames, StoredRoots};
 use super::store::{Inner, State};
 
 const DAMAGED_PREFIX: &str = "damaged-";
 
 impl Inner {
-    /// Replaces the files of an unpacked layer if they differ from its blob. The caller must hold
-    /// the layer's claim.
-    pub(super) fn repair_layer(
-        &self,
-        diff_id: Digest,
-        blob: &Digest,
-        progress: &mut dyn FnMut(PullEvent),
-    ) -> Result<()> {
-        let path = self.blob_path(blob);
-        let open = || File::open(&path).map_err(|e| ImageError::io("open", &path, e));
-        self.repair_layer_from(diff_id, open, progress)
+    /// Whether the layer's files have the content and the metadata of its tar stream. Reads all of
+    /// them. A layer in which an entry replaces another never counts as intact.
+    pub(super) fn is_intact(&self, diff_id: &Digest) -> bool {
+        let Ok(tar) = rebuild(&self.layer_directory(diff_id)) else { return false };
+        let mut tar = HashingReader::new(tar);
+        differences(&mut tar, &self.layer_fs(diff_id), self.limits()).is_ok_and(|it| it.is_empty())
+            && tar.drain().is_ok_and(|(digest, _)| digest == *diff_id)
     }
 
-    /// Like `repair_layer`. Each call of `open` returns the layer's tar stream from its start.
-    pub(super) fn repair_layer_from<R: Read>(
+    /// Gives the stored layer the recipe of its staged copy, and also its files if they differ. The
+    /// caller must hold the layer's claim.
+    pub(super) fn repair_layer(
         &self,
-        diff_id: Digest,
-        open: impl Fn() -> Result<R>,
+        staged: &StagedLayer,
         progress: &mut dyn FnMut(PullEvent),
     ) -> Result<()> {
-        let (current, limits) = (self.layer_fs(&diff_id), self.limits());
-        let found = differences(&mut open()?, &current, limits)?;
-        if found.is_empty() {
-            return Ok(());
-        }
-        let (temp, _) = self.stage_layer(Some(diff_id), &mut open()?, limits)?;
-        let fresh = temp.0.join("fs");
+        let diff_id = staged.layer.diff_id;
+        let (fresh, current) = (staged.temp.0.join(FILES), self.layer_fs(&diff_id));
+        let compare = |root: &Path| differences(&mut rebuild(&staged.temp.0)?, root, self.limits());
+        let found = compare(&current)?;
         // Entries that later ones replace differ in a fresh copy too.
-        if differences(&mut open()?, &fresh, limits)? == found {
+        let is_damaged = !found.is_empty() && found != compare(&fresh)?;
+        let recipe = staged.temp.0.join(RECIPE);
+        let synced = File::open(&recipe).and_then(|file| file.sync_all());
+        synced.map_err(|e| ImageError::io("sync", &recipe, e))?;
+        if is_damaged {
+            staged.sync()?;
+            replace_files(&fresh, &current).map_err(|e| ImageError::io("replace", &current, e))?;
+        }
+        self.publish(&recipe, &current.with_file_name(RECIPE))?;
+        if !is_damaged {
             return Ok(());
         }
-        replace_files(&fresh, &current).map_err(|e| ImageError::io("replace", &current, e))?;
-        record::sync_directory(current.parent().unwrap_or(&self.root))?;
         warn!("{} was damaged: unpacked it again", current.display());
         let notice = format!(
             "Repaired layer {}. Running tasks keep the damaged files: replace them with 'skep \
@@ -124,7 +127,7 @@ fn replace_files(fresh: &Path, current: &Path) -> io::Result<()> {
     // Exchanging inside the layer's directory keeps the old files out of `tmp`, even in a crash.
     fs::rename(fresh, &kept)?;
     match renameat_with(CWD, &kept, CWD, current, RenameFlags::EXCHANGE) {
-        // The file system cannot exchange. A layer that a crash leaves missing is unpacked again.
+        // The file system cannot exchange. A layer that a crash leaves missing is fetched again.
         Err(Errno::INVAL) => {
             fs::rename(current, kept.with_extension("old"))?;
             fs::rename(&kept, current)

@@ -1,8 +1,10 @@
 //! Writes images as an OCI layout in a tar stream, with Docker's `manifest.json` next to
 //! `index.json`.
 //!
-//! Blobs are sent as they are stored, so an image keeps its digest. An index may therefore list
-//! platforms that the archive lacks, as with `docker save`.
+//! Layers are rebuilt from their files, and so are not compressed. An image whose layers were not
+//! compressed keeps its documents, and its index may list platforms that the archive lacks. Any other
+//! image gets new documents. The archive also has its original ones, with which `load` restores its
+//! digest.
 //!
 //! **Invariant:** a damaged blob never arrives complete: its last block is sent only after its
 //! digest has been checked. The files that list the images come last.
@@ -23,14 +25,15 @@ use skep_model::image::platform::Platform;
 use skep_model::image::reference::Reference;
 
 use super::blobs::COPY_BYTES;
-use super::decode::{digest_of, finish};
 use super::error::{ImageError, Result};
-use super::layout::{ANNOTATION_NAME, ANNOTATION_REF, DockerEntry};
-use super::manifest::{self, Descriptor};
+use super::layout::{ANNOTATION_NAME, ANNOTATION_ORIGINAL, ANNOTATION_REF, DockerEntry};
+use super::manifest::{self, Descriptor, Document};
+use super::recipes::{open_recipe, rebuild};
 use super::record::StoredImage;
 use super::staging::blob_name;
 use super::store::{ImageStore, Inner, Pins, State, not_found};
 use super::variants::Variant;
+use skep_layer::{Compression, digest_of, finish_digest};
 
 const OCI_LAYOUT: &[u8] = br#"{"imageLayoutVersion":"1.0.0"}"#;
 const DIRECTORIES: [&str; 2] = ["blobs/", "blobs/sha256/"];
@@ -39,14 +42,27 @@ const DIRECTORIES: [&str; 2] = ["blobs/", "blobs/sha256/"];
 pub struct SavedArchive {
     inner: Arc<Inner>,
     pins: Pins,
-    /// Stored blobs and their sizes.
-    blobs: BTreeMap<Digest, u64>,
+    /// The source and the size of each blob.
+    blobs: BTreeMap<Digest, (Source, u64)>,
     /// Generated files by path. They sort as blobs, `index.json`, `manifest.json`, `oci-layout`.
     documents: BTreeMap<String, Vec<u8>>,
     ids: Vec<Digest>,
 }
 
 impl_debug!(SavedArchive { ids, .. });
+
+#[derive(Clone, Copy)]
+enum Source {
+    Blob,
+    Layer,
+}
+
+/// A document as the store has it, and the one that describes the archive's layers.
+#[derive(Clone)]
+struct Versions {
+    original: Descriptor,
+    saved: Descriptor,
+}
 
 /// An image that the user named.
 struct Selected {
@@ -74,19 +90,24 @@ impl ImageStore {
         let selection = select(&self.inner.state.lock(), names)?;
         let (mut index, mut docker) = (Vec::new(), Vec::new());
         for selected in &selection {
-            let (root, variant) = archive.add_image(selected, platforms)?;
+            let (Versions { original, saved: mut root }, blobs) =
+                archive.add_image(selected, platforms)?;
+            if original.digest != root.digest {
+                root.annotations
+                    .insert(ANNOTATION_ORIGINAL.to_owned(), original.digest.to_string());
+            }
             let mut tags = Vec::new();
             for tag in &selected.tags {
                 let familiar = Reference::parse(tag)?.to_string();
                 let annotations = [(ANNOTATION_NAME, tag), (ANNOTATION_REF, &familiar)];
                 let annotations = annotations.map(|(key, value)| (key.to_owned(), value.clone()));
-                index.push(Descriptor { annotations: annotations.into(), ..root.clone() });
+                index.push_mut(root.clone()).annotations.extend(annotations);
                 tags.push(familiar);
             }
             if tags.is_empty() {
                 index.push(root);
             }
-            let mut files = variant.blobs.iter().map(blob_name);
+            let mut files = blobs.iter().map(blob_name);
             let config = files.next().unwrap_or_default();
             let repo_tags = Some(tags).filter(|tags| !tags.is_empty());
             docker.push(DockerEntry { config, repo_tags, layers: files.collect() });
@@ -148,11 +169,17 @@ impl SavedArchive {
         &self.ids
     }
 
+    /// One image's new manifest may be another's stored one.
+    fn documents(&self) -> impl Iterator<Item = (&String, &Vec<u8>)> {
+        let stored = BTreeSet::from_iter(self.blobs.keys().map(blob_name));
+        self.documents.iter().filter(move |(path, _)| !stored.contains(*path))
+    }
+
     /// The size of the tar stream.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        let blobs = self.blobs.iter().map(|(digest, size)| (blob_name(digest), *size));
-        let documents = self.documents.iter().map(|(path, it)| (path.clone(), it.len() as u64));
+        let blobs = self.blobs.iter().map(|(digest, (_, size))| (blob_name(digest), *size));
+        let documents = self.documents().map(|(path, it)| (path.clone(), it.len() as u64));
         let directories = DIRECTORIES.map(|path| (path.to_owned(), 0));
         let entry_bytes = |(path, size): (String, u64)| {
             let framing =
@@ -172,12 +199,12 @@ impl SavedArchive {
         for path in DIRECTORIES {
             out.write_all(&header::plain(Kind::Directory, path, 0))?;
         }
-        for (digest, size) in &self.blobs {
+        for (digest, (source, size)) in &self.blobs {
             out.write_all(&header::plain(Kind::Regular, &blob_name(digest), *size))?;
-            self.write_blob(digest, *size, out)?;
+            self.write_blob(digest, *source, *size, out)?;
             out.write_all(&header::padding(*size))?;
         }
-        for (path, bytes) in &self.documents {
+        for (path, bytes) in self.documents() {
             let size = bytes.len() as u64;
             out.write_all(&header::plain(Kind::Regular, path, size))?;
             out.write_all(bytes)?;
@@ -187,10 +214,22 @@ impl SavedArchive {
         out.flush()
     }
 
-    fn write_blob(&self, digest: &Digest, size: u64, out: &mut dyn Write) -> io::Result<()> {
-        let path = self.inner.blob_path(digest);
+    fn write_blob(
+        &self,
+        digest: &Digest,
+        source: Source,
+        size: u64,
+        out: &mut dyn Write,
+    ) -> io::Result<()> {
+        let path = match source {
+            Source::Blob => self.inner.blob_path(digest),
+            Source::Layer => self.inner.layer_directory(digest),
+        };
         let read_error = |e| io::Error::other(ImageError::io("read", &path, e));
-        let mut file = File::open(&path).map_err(read_error)?;
+        let mut file: Box<dyn Read> = match source {
+            Source::Blob => Box::new(File::open(&path).map_err(read_error)?),
+            Source::Layer => Box::new(rebuild(&path).map_err(io::Error::other)?),
+        };
         let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; COPY_BYTES]);
         let mut remaining = size;
         loop {
@@ -201,7 +240,7 @@ impl SavedArchive {
             remaining -= count as u64;
             if remaining > 0 {
                 out.write_all(block)?;
-            } else if finish(context.clone()) == *digest {
+            } else if finish_digest(context.clone()) == *digest {
                 return out.write_all(block);
             } else {
                 let reason = "its bytes do not match its digest".to_owned();
@@ -210,12 +249,12 @@ impl SavedArchive {
         }
     }
 
-    /// Adds an image's blobs. Returns its root, and the platform to list in `manifest.json`.
+    /// Adds an image's blobs. Returns its root, and the blobs of the platform to list in `manifest.json`.
     fn add_image(
         &mut self,
         selected: &Selected,
         platforms: &[Platform],
-    ) -> Result<(Descriptor, Variant)> {
+    ) -> Result<(Versions, Vec<Digest>)> {
         let (root, mut variants) = self.stored_variants(selected)?;
         let is_match = |wanted: &Platform, it: &Variant| wanted.rank(&it.platform) == Some(0);
         if let Some(missing) = platforms.iter().find(|p| !variants.iter().any(|it| is_match(p, it)))
@@ -231,21 +270,61 @@ impl SavedArchive {
         variants.retain(|variant| {
             platforms.is_empty() || platforms.iter().any(|p| is_match(p, variant))
         });
-        let mut entries = Vec::new();
-        for variant in &variants {
-            for digest in &variant.blobs {
-                self.add_blob(*digest)?;
-            }
-            let platform = Some(variant.platform.clone());
-            entries.push(Descriptor { platform, ..self.add_document(variant.manifest)? });
-        }
-        let root = match &entries[..] {
+        let added = variants.iter().map(|variant| self.add_variant(variant));
+        let (entries, mut blobs): (Vec<_>, Vec<_>) = added.collect::<Result<_>>()?;
+        let without_platform = |it: &Descriptor| Descriptor { platform: None, ..it.clone() };
+        let original = match &entries[..] {
             _ if platforms.is_empty() => self.add_document(root)?,
-            [only] => Descriptor { platform: None, ..only.clone() },
-            _ => self.add_index(&entries),
+            [only] => without_platform(&only.original),
+            _ => self.add_index(&entries, |it| &it.original),
+        };
+        let saved = match &entries[..] {
+            _ if entries.iter().all(|it| it.saved == it.original) => original.clone(),
+            [only] if only.original.digest == original.digest => without_platform(&only.saved),
+            _ => self.add_index(&entries, |it| &it.saved),
         };
         let local = variants.iter().position(|it| it.id() == Some(selected.image.id));
-        Ok((root, variants.swap_remove(local.unwrap_or(0))))
+        Ok((Versions { original, saved }, blobs.swap_remove(local.unwrap_or(0))))
+    }
+
+    /// Adds one platform. Also returns its configuration and its layers, as the archive has them.
+    fn add_variant(&mut self, variant: &Variant) -> Result<(Versions, Vec<Digest>)> {
+        let platform = Some(variant.platform.clone());
+        let original = Descriptor { platform, ..self.add_document(variant.manifest)? };
+        let (bytes, what) = (self.inner.read_blob(&variant.manifest)?, "manifest");
+        let Document::Image(mut manifest) =
+            manifest::read_document(&bytes, what, self.inner.limits())?
+        else {
+            return Err(ImageError::manifest(what, "it is an index"));
+        };
+        self.add_blob(manifest.config.digest)?;
+        manifest::CONFIG_TYPE.clone_into(&mut manifest.config.media_type);
+        for (layer, diff_id) in manifest.layers.iter_mut().zip(&variant.diff_ids) {
+            *layer = self.add_layer(layer, *diff_id)?;
+        }
+        let blobs = Vec::from_iter(manifest.blobs().map(|blob| blob.digest));
+        let mut saved = original.clone();
+        if blobs != variant.blobs {
+            let generated = self.add_generated(manifest::MANIFEST_TYPE, manifest.to_json());
+            saved = Descriptor { platform: saved.platform, ..generated };
+        }
+        Ok((Versions { original, saved }, blobs))
+    }
+
+    /// Adds the layer's blob if the store still has it, and else its tar stream.
+    fn add_layer(&mut self, blob: &Descriptor, diff_id: Digest) -> Result<Descriptor> {
+        if self.inner.has_blob(&blob.digest) {
+            self.add_blob(blob.digest)?;
+            let compression = match blob.media_type.as_str() {
+                _ if blob.digest == diff_id => Compression::None,
+                media_type if media_type.ends_with("zstd") => Compression::Zstd,
+                _ => Compression::Gzip,
+            };
+            return Ok(Descriptor::new(compression.media_type(), blob.digest, blob.size));
+        }
+        let size = open_recipe(&self.inner.layer_directory(&diff_id))?.0.totals.tar_bytes;
+        self.blobs.insert(diff_id, (Source::Layer, size));
+        Ok(Descriptor::new(Compression::None.media_type(), diff_id, size))
     }
 
     /// Pins the image, and returns its root and at least one complete platform. Falls back to the
@@ -263,7 +342,6 @@ impl SavedArchive {
             }
         }
         // Earlier releases did not download a layer that they had in another compression.
-        // A pull still skips that download if it fails or does not fit.
         Err(ImageError::Conflict(format!(
             "cannot save {}: some of its layers are stored only unpacked; pull or load it again",
             selected.name
@@ -273,7 +351,7 @@ impl SavedArchive {
     fn add_blob(&mut self, digest: Digest) -> Result<()> {
         let path = self.inner.blob_path(&digest);
         let size = path.metadata().map_err(|e| ImageError::io("read", &path, e))?.len();
-        self.blobs.insert(digest, size);
+        self.blobs.insert(digest, (Source::Blob, size));
         Ok(())
     }
 
@@ -284,11 +362,19 @@ impl SavedArchive {
         Ok(Descriptor::new(&manifest::media_type_of(&bytes), digest, bytes.len() as u64))
     }
 
-    /// Adds a new index of the selected platforms, and describes it.
-    fn add_index(&mut self, entries: &[Descriptor]) -> Descriptor {
-        let bytes = manifest::index_json(entries);
-        let index = Descriptor::new(manifest::INDEX_TYPE, digest_of(&bytes), bytes.len() as u64);
-        self.documents.insert(blob_name(&index.digest), bytes);
-        index
+    /// Adds a new index of these platforms, and describes it.
+    fn add_index(
+        &mut self,
+        entries: &[Versions],
+        select: fn(&Versions) -> &Descriptor,
+    ) -> Descriptor {
+        let entries = Vec::from_iter(entries.iter().map(select).cloned());
+        self.add_generated(manifest::INDEX_TYPE, manifest::index_json(&entries))
+    }
+
+    fn add_generated(&mut self, media_type: &str, bytes: Vec<u8>) -> Descriptor {
+        let descriptor = Descriptor::new(media_type, digest_of(&bytes), bytes.len() as u64);
+        self.documents.insert(blob_name(&descriptor.digest), bytes);
+        descriptor
     }
 }

@@ -48,6 +48,18 @@ pub trait Peer: Sync {
     /// After `NotFound`, `PermissionDenied` or `Unsupported`, from here or from a read, the peer is
     /// not asked for this blob again. Any other error is retried.
     fn open(&self, blob: &Digest, offset: u64) -> io::Result<Box<dyn Read + Send>>;
+
+    /// Requests a layer as a `skep_layer::stream`, from `offset` of its tar stream on. It may be a
+    /// patch against one of `bases`.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    fn open_layer(
+        &self,
+        diff_id: &Digest,
+        bases: &[Digest],
+        offset: u64,
+    ) -> io::Result<Box<dyn Read + Send>>;
 }
 
 /// The nodes that hold an image.
@@ -96,6 +108,15 @@ impl Attempt {
             PermissionDenied | Unsupported => Self::Failed(reason),
             _ => Self::Interrupted { reason, made_progress },
         }
+    }
+
+    /// Another peer may be faster.
+    pub(super) fn slow() -> Self {
+        Self::Interrupted { reason: "too slow".to_owned(), made_progress: false }
+    }
+
+    pub(super) fn stalled(bytes: u64, window: Duration) -> Self {
+        Self::Failed(format!("too slow: {bytes} bytes in {window:?}"))
     }
 
     /// The peer's data does not match the digest.
@@ -199,6 +220,15 @@ impl<'a> Sources<'a> {
             self.backoff(blob, retries)?;
             retries += 1;
         }
+    }
+
+    pub(super) const fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    /// How many requests in a row may fail before a layer's copy from the last peer is discarded.
+    pub(super) const fn patience(&self) -> u32 {
+        if self.is_loaded { self.config.attempts_max + 1 } else { RETRIES_BEFORE_REGISTRY }
     }
 
     fn retries_before_registry(&self) -> u32 {

@@ -1,14 +1,15 @@
-//! Reads an image archive into `tmp`. Entries come in any order, so every file is staged and hashed
-//! before any is interpreted.
+//! The files of an archive that `receive` has read into `tmp`, by their names.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::Read;
 
-use skep_archive::{Kind, TarStream, decompress};
+use skep_layer::Compression;
 use skep_model::image::digest::Digest;
 
-use super::blobs::{self, BlobWriter, Staged};
+use super::blobs::{self, Staged};
 use super::error::{ImageError, Result, read_failed};
+use super::layers::{StagedLayer, verify_diff_id};
 use super::manifest::Descriptor;
 use super::store::Inner;
 use super::unpack::PATH_BYTES_MAX;
@@ -16,72 +17,55 @@ use super::unpack::PATH_BYTES_MAX;
 /// Maximum links followed to resolve an archive file; `docker save` uses one.
 const LINKS_MAX: usize = 8;
 
-/// Maximum total bytes of an archive's file names and link targets.
-const NAMES_BYTES_MAX: usize = 16 << 20;
-
-/// The files of an archive. Those that are not committed as blobs are removed on drop.
+/// The files of an archive. What is not moved into the store is removed on drop.
 pub(super) struct Archive<'a> {
     pub(super) store: &'a Inner,
-    files: BTreeMap<String, Staged>,
-    links: BTreeMap<String, String>,
+    pub(super) files: BTreeMap<String, ArchiveFile>,
+    pub(super) links: BTreeMap<String, String>,
+}
+
+pub(super) struct ArchiveFile {
+    pub(super) digest: Digest,
+    pub(super) bytes: u64,
+    /// The content of a document. A layer has it only while the store keeps blobs.
+    pub(super) blob: Option<Staged>,
+    pub(super) layer: Option<ArchiveLayer>,
+}
+
+pub(super) struct ArchiveLayer {
+    pub(super) compression: Compression,
+    /// The error says why the file is no valid layer. It is reported if an image uses the file.
+    pub(super) diff_id: Result<Digest, Cell<Option<ImageError>>>,
+    /// `None` if the store has the layer.
+    pub(super) unpacked: Option<StagedLayer>,
+}
+
+impl ArchiveFile {
+    /// Fails unless the file is the layer with this diff ID.
+    pub(super) fn verify_layer(&self, expected: Digest) -> Result<Compression> {
+        let invalid = || ImageError::archive(b"", "one of its layers is not a tar archive");
+        let layer = self.layer.as_ref().ok_or_else(invalid)?;
+        match &layer.diff_id {
+            Ok(actual) => verify_diff_id(expected, *actual).map(|()| layer.compression),
+            Err(error) => Err(error.take().unwrap_or_else(invalid)),
+        }
+    }
 }
 
 impl<'a> Archive<'a> {
-    /// Reads the whole archive into `tmp`.
-    pub(super) fn stage(store: &'a Inner, source: &mut dyn Read) -> Result<Self> {
-        let limits = store.limits();
-        let mut start = Vec::new();
-        source.take(2).read_to_end(&mut start).map_err(read_failed)?;
-        check_start(&start)?;
-        let decompressed = decompress(start.as_slice().chain(source)).map_err(read_failed)?;
-        let mut tar = TarStream::new(decompressed);
-        let mut archive = Self { store, files: BTreeMap::new(), links: BTreeMap::new() };
-        let (mut entries, mut bytes, mut names) = (0, 0, 0);
-        while let Some(entry) = tar.next_entry()? {
-            entries += 1;
-            if entries > limits.archive_entries_max {
-                let (what, limit) = ("the archive".to_owned(), limits.archive_entries_max);
-                return Err(ImageError::Limit { what, limit, unit: "entries" });
-            }
-            let name = normalize_path(&entry.path)?;
-            names += name.len() + entry.link.len();
-            if names > NAMES_BYTES_MAX {
-                let (what, limit) = ("the archive".to_owned(), NAMES_BYTES_MAX as u64);
-                return Err(ImageError::Limit { what, limit, unit: "bytes of names" });
-            }
-            let is_duplicate =
-                archive.files.contains_key(&name) || archive.links.contains_key(&name);
-            match entry.kind {
-                Kind::Directory => {}
-                _ if is_duplicate => {
-                    return Err(ImageError::archive(&entry.path, "duplicate entry name"));
-                }
-                Kind::Regular => {
-                    let mut writer = BlobWriter::new(store)?;
-                    let remaining = limits.archive_bytes_max - bytes;
-                    writer.copy_from(
-                        &mut tar,
-                        remaining.min(limits.blob_bytes_max),
-                        "the archive",
-                    )?;
-                    bytes += writer.bytes();
-                    archive.files.insert(name, writer.stage());
-                }
-                Kind::Symlink => {
-                    let target = resolve_symlink(&name, &entry.link).ok_or_else(|| {
-                        ImageError::archive(&entry.path, "link escapes the archive")
-                    })?;
-                    archive.links.insert(name, target);
-                }
-                Kind::HardLink => {
-                    archive.links.insert(name, normalize_path(&entry.link)?);
-                }
-                Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {
-                    return Err(ImageError::archive(&entry.path, "it is a device"));
-                }
-            }
+    pub(super) const fn new(store: &'a Inner) -> Self {
+        Self { store, files: BTreeMap::new(), links: BTreeMap::new() }
+    }
+
+    /// The file that has a manifest's layer: its blob, or else the layer in another compression.
+    pub(super) fn layer_file(&self, blob: &Descriptor, diff_id: Digest) -> Result<&ArchiveFile> {
+        let has_layer = |file: &&ArchiveFile| {
+            file.layer.as_ref().is_some_and(|it| it.diff_id.as_ref().ok() == Some(&diff_id))
+        };
+        match self.files.values().find(has_layer) {
+            Some(file) if !self.has(&blob_name(&blob.digest)) => Ok(file),
+            _ => self.blob(blob),
         }
-        Ok(archive)
     }
 
     /// Reads a small file.
@@ -93,12 +77,14 @@ impl<'a> Archive<'a> {
             return Err(ImageError::Limit { what, limit: max, unit: "bytes" });
         }
         let mut bytes = Vec::new();
-        staged.open(self.store)?.read_to_end(&mut bytes).map_err(read_failed)?;
+        let not_text = || ImageError::archive(name.as_bytes(), "it is empty, or not JSON in UTF-8");
+        let blob = staged.blob.as_ref().filter(|_| staged.layer.is_none()).ok_or_else(not_text)?;
+        blob.open(self.store)?.read_to_end(&mut bytes).map_err(read_failed)?;
         Ok(bytes)
     }
 
     /// Looks up a blob of an OCI layout and checks its digest and size.
-    pub(super) fn blob(&self, expected: &Descriptor) -> Result<&Staged> {
+    pub(super) fn blob(&self, expected: &Descriptor) -> Result<&ArchiveFile> {
         let staged = self.file(&blob_name(&expected.digest))?;
         let what = format!("blob {}", expected.digest);
         blobs::verify(&what, expected.digest, expected.size, staged.digest, staged.bytes)?;
@@ -115,7 +101,7 @@ impl<'a> Archive<'a> {
     }
 
     /// Looks up a file by name, following the archive's links.
-    pub(super) fn file(&self, name: &str) -> Result<&Staged> {
+    pub(super) fn file(&self, name: &str) -> Result<&ArchiveFile> {
         let mut current = normalize_path(name.as_bytes())?;
         for _ in 0..LINKS_MAX {
             if let Some(staged) = self.files.get(&current) {
@@ -128,21 +114,9 @@ impl<'a> Archive<'a> {
     }
 }
 
-/// Recognizes common mistakes by the first two bytes of an archive.
-fn check_start(start: &[u8]) -> Result<()> {
-    let reason = match start {
-        [] => "it is empty: check the command that wrote it",
-        [0xff, 0xfe] => {
-            "it was converted to UTF-16 text, as PowerShell's > does: use 'docker save -o FILE'"
-        }
-        _ => return Ok(()),
-    };
-    Err(ImageError::archive(b"", reason))
-}
-
 /// Normalizes an archive path by dropping `.` and empty components. Rejects `..`, invalid UTF-8 and
 /// overlong paths.
-fn normalize_path(path: &[u8]) -> Result<String> {
+pub(super) fn normalize_path(path: &[u8]) -> Result<String> {
     if path.len() > PATH_BYTES_MAX {
         return Err(ImageError::archive(&path[..64], "its name is too long"));
     }
@@ -156,7 +130,7 @@ fn normalize_path(path: &[u8]) -> Result<String> {
 }
 
 /// Where a symbolic link at `name` leads within the archive.
-fn resolve_symlink(name: &str, target: &[u8]) -> Option<String> {
+pub(super) fn resolve_symlink(name: &str, target: &[u8]) -> Option<String> {
     let target = std::str::from_utf8(target).ok()?;
     if target.starts_with('/') || target.len() > PATH_BYTES_MAX {
         return None;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, PoisonError};
 use std::time::Instant;
 
@@ -25,11 +25,13 @@ use super::auth::CredentialCache;
 use super::document_cache::DocumentCache;
 use super::error::{ImageError, Result};
 use super::hello::HelloImage;
+use super::layer_blobs::keeps_blobs_at_start;
 use super::layers::top_first;
 use super::limits::Limits;
 use super::record::{self, Origin, StoredImage, StoredNames, StoredRoot};
 use super::recover::quarantine;
 use super::registry::RegistryConfig;
+use super::room::Refusals;
 use super::roots::Roots;
 use super::unresponsive::Unresponsive;
 
@@ -55,6 +57,7 @@ pub(super) struct Inner {
     pub(super) document_cache: DocumentCache,
     pub(super) unresponsive: Unresponsive,
     pub(super) state: Mutex<State>,
+    pub(super) keeps_blobs: AtomicBool,
     changed: Condvar,
     temp_counter: AtomicU64,
 }
@@ -72,6 +75,7 @@ pub(super) struct State {
     pub(super) pins: BTreeMap<Digest, u32>,
     /// Blobs and layers of interrupted pulls, with the time of the failure. Not persisted.
     pub(super) interrupted: BTreeMap<Digest, Instant>,
+    pub(super) refusals: Refusals,
     /// Blobs and layers currently being created, each by one thread.
     busy: BTreeSet<Claim>,
     /// Number of layers being fetched across all pulls.
@@ -121,6 +125,7 @@ impl ImageStore {
             document_cache: DocumentCache::default(),
             unresponsive: Unresponsive::default(),
             state: Mutex::new(State::default()),
+            keeps_blobs: AtomicBool::new(keeps_blobs_at_start(root)),
             changed: Condvar::new(),
             temp_counter: AtomicU64::new(first_temp),
         });
@@ -211,11 +216,20 @@ impl ImageStore {
         let ensure_layer = |layer: &LayerRecord| {
             let path = self.inner.layer_fs(&layer.diff_id);
             if !path.is_dir() {
-                self.inner.restore_layer(layer)?;
+                self.inner.ensure_layer(layer.diff_id, layer.blob)?;
             }
             Ok(path)
         };
         top_first(&image.layers).into_iter().map(ensure_layer).collect()
+    }
+
+    /// Whether a layer of the image is gone, so that only a pull or a load can bring it back.
+    #[must_use]
+    pub fn has_lost_layer(&self, image: &ImageRecord) -> bool {
+        image.layers.iter().any(|layer| {
+            !self.inner.layer_fs(&layer.diff_id).is_dir()
+                && !layer.blob.is_some_and(|blob| self.inner.has_blob(&blob))
+        })
     }
 
     /// Returns the raw configuration for `image inspect` and `history`, or `None` for the built-in
@@ -341,10 +355,6 @@ impl State {
 impl Inner {
     pub(super) fn limits(&self) -> &Limits {
         &self.registry.limits
-    }
-
-    pub(super) fn layer_fs(&self, diff_id: &Digest) -> PathBuf {
-        self.root.join("layers").join(diff_id.hex()).join("fs")
     }
 
     /// Returns a unique path in `tmp`, which is removed on drop.

@@ -8,27 +8,29 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::thread;
 
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat};
+use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, open, openat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstatat, major, makedev, minor, mkdirat, mknodat};
 use nix::unistd::{UnlinkatFlags, linkat, symlinkat, unlinkat, write};
 use rustix::fs::{XattrFlags, setxattr};
 use skep_archive::metadata::{Fidelity, Metadata, remove_xattrs, set_mtime};
-use skep_archive::{Entry, Kind, TarStream, decompress, descriptor_path, is_acl};
+use skep_archive::{Entry, Kind, decompress, descriptor_path, is_acl};
 use skep_model::image::digest::Digest;
 use skep_os::tree::remove_tree;
 
-use super::decode::HashingReader;
 use super::error::{ImageError, Result, read_failed};
 use super::limits::{LimitedReader, Limits, SpaceGuard};
 use super::pipe::{PipeReader, pipe};
+use super::recipes::{FILES, Recorder};
+use super::siblings::{self, Siblings};
 use super::writeback::{EarlySync, Writeback};
+use skep_layer::{HashingReader, Splitter, Totals, stored_path};
 
 /// Maximum length of an entry's path.
 pub(super) const PATH_BYTES_MAX: usize = 4095;
@@ -51,30 +53,43 @@ pub(super) struct Unpacked {
     pub(super) diff_id: Digest,
     /// Total size of the regular files.
     pub(super) bytes: u64,
+    pub(super) totals: Totals,
 }
 
-/// Unpacks the layer that `source` holds (gzip, zstd or plain) into the empty directory `root`.
-pub(super) fn unpack(source: impl Read, root: &Path, limits: &Limits) -> Result<Unpacked> {
+/// Unpacks the layer that `source` holds (gzip, zstd or plain) into a layer's `directory`, which has
+/// only an empty directory for the files.
+pub(super) fn unpack(
+    source: &mut dyn Read,
+    directory: &Path,
+    siblings: Siblings,
+    limits: &Limits,
+) -> Result<Unpacked> {
     let plain = decompress(source).map_err(read_failed)?;
     // The writing thread is the busier one, so this one computes the digest.
     let mut plain = HashingReader::new(LimitedReader::new(plain, limits.layer_bytes_max));
     let (sender, reader) = pipe();
-    let bytes = thread::scope(|scope| {
+    let (bytes, totals) = thread::scope(|scope| {
         let thread = thread::Builder::new().name("unpack".to_owned());
-        let writer = thread.spawn_scoped(scope, || write_files(reader, root, limits));
-        let writer = writer.map_err(|e| ImageError::io("start a thread for", root, e))?;
+        let writer =
+            thread.spawn_scoped(scope, || write_files(reader, directory, siblings, limits));
+        let writer = writer.map_err(|e| ImageError::io("start a thread for", directory, e))?;
         sender.send_all(&mut plain);
         writer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })?;
-    Ok(Unpacked { diff_id: plain.finish().0, bytes })
+    Ok(Unpacked { diff_id: plain.finish().0, bytes, totals })
 }
 
-/// Reads the stream to its end, and returns the total size of the regular files.
-fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<u64> {
-    let mut tar = TarStream::new(plain);
-    let mut early_sync = EarlySync::new(root);
-    let sync_failed = |e| ImageError::io("sync", root, e);
-    let mut layer = LayerWriter::new(root, limits)?;
+/// Reads the stream to its end. Also returns the total size of the regular files.
+fn write_files(
+    plain: PipeReader,
+    directory: &Path,
+    siblings: Siblings,
+    limits: &Limits,
+) -> Result<(u64, Totals)> {
+    let mut tar = Splitter::new(plain);
+    let mut early_sync = EarlySync::new(directory);
+    let sync_failed = |e| ImageError::io("sync", directory, e);
+    let mut layer = LayerWriter::new(directory, siblings, limits)?;
     let mut entries = 0u64;
     while let Some(entry) = tar.next_entry()? {
         entries += 1;
@@ -85,14 +100,30 @@ fn write_files(plain: PipeReader, root: &Path, limits: &Limits) -> Result<u64> {
                 unit: "entries",
             });
         }
+        layer.recipe.add_literal(tar.framing())?;
         layer.extract(&entry, &mut tar)?;
+        // A whiteout may have content.
+        std::io::copy(&mut tar, &mut layer).map_err(read_failed)?;
         early_sync.wrote(layer.bytes).map_err(sync_failed)?;
     }
-    tar.drain()?;
-    let bytes = layer.bytes;
+    let totals = tar.finish(&mut layer).map_err(read_failed)?;
     layer.set_directory_times()?;
+    layer.recipe.finish(totals)?;
     early_sync.wait().map_err(sync_failed)?;
-    Ok(bytes)
+    Ok((layer.bytes + layer.linked_bytes, totals))
+}
+
+/// Adds bytes that no file has to the recipe. Its errors wrap an [`ImageError`].
+impl Write for LayerWriter {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        let added = self.space.consume(bytes.len() as u64);
+        added.and_then(|()| self.recipe.add_literal(bytes)).map_err(std::io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The directory being filled.
@@ -109,12 +140,17 @@ struct LayerWriter {
     /// An entry had an ACL, so later ones may inherit it.
     has_acls: Cell<bool>,
     space: SpaceGuard,
+    recipe: Recorder,
+    siblings: Siblings,
     buffer: Vec<u8>,
+    /// The size of the files that were written, and of those that are links to a sibling's.
     bytes: u64,
+    linked_bytes: u64,
 }
 
 impl LayerWriter {
-    fn new(path: &Path, limits: &Limits) -> Result<Self> {
+    fn new(directory: &Path, siblings: Siblings, limits: &Limits) -> Result<Self> {
+        let path = &directory.join(FILES);
         let space = SpaceGuard::new(path, limits)?;
         let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
         let root = open(path, flags, Mode::empty())
@@ -128,8 +164,11 @@ impl LayerWriter {
             times_budget: limits.directories_bytes_max,
             times_bytes_max: limits.directories_bytes_max,
             space,
+            recipe: Recorder::new(directory)?,
+            siblings,
             buffer: vec![0; COPY_BYTES],
             bytes: 0,
+            linked_bytes: 0,
         })
     }
 
@@ -144,10 +183,10 @@ impl LayerWriter {
             return self.finish_directory(&root, entry, b".".to_vec());
         };
         let parent = self.open_parent(parents, entry)?;
+        self.space.consume_entry()?;
         if name.starts_with(WHITEOUT) {
             return self.apply_whiteout(&parent, name, entry);
         }
-        self.space.consume(512).map_err(|e| self.with_entry_path(e, entry))?;
         // Most entries are new files, for which looking for an earlier entry would be wasted.
         let replaced = match entry.kind {
             Kind::Regular => Replaced::Nothing,
@@ -155,7 +194,7 @@ impl LayerWriter {
         };
         match entry.kind {
             Kind::Directory => self.create_directory(&parent, name, &parts, entry, replaced),
-            Kind::Regular => self.create_file(&parent, name, entry, data),
+            Kind::Regular => self.link_or_create_file(&parent, name, entry, data),
             Kind::HardLink => self.hard_link(&parent, name, entry),
             Kind::Symlink => {
                 symlinkat(&entry.link[..], &*parent, *name).map_err(|e| self.io(entry, e))?;
@@ -206,6 +245,7 @@ impl LayerWriter {
         match self.resolve(&joined) {
             Ok(found) => return Ok(found),
             Err(Errno::ENOENT) => {
+                self.space.consume_entry()?;
                 mkdirat(parent_dir, name, mode).map_err(|e| self.io(entry, e))?;
             }
             // A directory that replaces a whiteout of this layer must be opaque, to keep lower
@@ -246,15 +286,19 @@ impl LayerWriter {
             Err(Errno::ENOENT) => return Ok(Replaced::Nothing),
             Err(e) => return Err(self.io(entry, e)),
         };
+        if is_kind(&stat, SFlag::S_IFDIR) && entry.kind == Kind::Directory {
+            return Ok(Replaced::ExistingDirectory);
+        }
+        if self.recipe.refers_to_files() && !is_whiteout(&stat) {
+            self.space.consume(self.bytes + self.linked_bytes)?;
+            self.recipe.stop_referring()?;
+        }
         if !is_kind(&stat, SFlag::S_IFDIR) {
             let was_whiteout = is_whiteout(&stat);
             // The cached parent may have been resolved through this symlink.
             self.last_parent = None;
             unlinkat(parent, name, UnlinkatFlags::NoRemoveDir).map_err(|e| self.io(entry, e))?;
             return Ok(if was_whiteout { Replaced::Whiteout } else { Replaced::Nothing });
-        }
-        if entry.kind == Kind::Directory {
-            return Ok(Replaced::ExistingDirectory);
         }
         self.last_parent = None;
         // Move it to the root under a reserved name, so that its depth does not matter.
@@ -328,6 +372,31 @@ impl LayerWriter {
         Ok(())
     }
 
+    fn link_or_create_file(
+        &mut self,
+        parent: &OwnedFd,
+        name: &[u8],
+        entry: &Entry,
+        data: &mut impl Read,
+    ) -> Result<()> {
+        let found = stored_path(entry).and_then(|it| Some((self.siblings.find(&it, entry)?, it)));
+        let Some((stored, path)) = found else {
+            return self.create_file(parent, name, entry, data);
+        };
+        self.remove_existing(parent, name, entry)?;
+        let source = descriptor_path(&stored);
+        let comparison = siblings::compare(stored, data, entry.size).map_err(read_failed)?;
+        // The link fails if the stored file has too many, or has just been removed.
+        let link = || linkat(AT_FDCWD, &source, parent, name, AtFlags::AT_SYMLINK_FOLLOW).is_ok();
+        match comparison.hash {
+            Some(hash) if self.recipe.refers_to_files() && link() => {
+                self.linked_bytes += entry.size;
+                self.recipe.add_file(path, entry.size, hash)
+            }
+            _ => self.create_file(parent, name, entry, &mut comparison.consumed.chain(data)),
+        }
+    }
+
     fn create_file(
         &mut self,
         parent: &OwnedFd,
@@ -352,7 +421,8 @@ impl LayerWriter {
                 Err(e) if e.kind() == std::io::ErrorKind::Interrupted => continue,
                 Err(e) => return Err(read_failed(e)),
             };
-            self.space.consume(count as u64).map_err(|e| self.with_entry_path(e, entry))?;
+            self.space.consume(count as u64)?;
+            self.recipe.add_content(&self.buffer[..count])?;
             let mut rest = &self.buffer[..count];
             while !rest.is_empty() {
                 match write(&file, rest) {
@@ -365,6 +435,9 @@ impl LayerWriter {
             writeback.wrote(&file, count);
         }
         writeback.finish(&file);
+        if let Some(path) = stored_path(entry) {
+            self.recipe.end_file(path, entry.size)?;
+        }
         self.set_metadata(&file, entry)
     }
 
@@ -426,7 +499,7 @@ impl LayerWriter {
             .map_err(|e| self.failed(entry, e.into()))
     }
 
-    fn set_directory_times(self) -> Result<()> {
+    fn set_directory_times(&self) -> Result<()> {
         for (path, time) in &self.directory_times {
             match self.resolve(path) {
                 Ok(fd) => {
@@ -457,13 +530,6 @@ impl LayerWriter {
     fn failed(&self, entry: &Entry, source: std::io::Error) -> ImageError {
         let path = self.path.join(String::from_utf8_lossy(&entry.path).as_ref());
         ImageError::io("unpack", &path, source)
-    }
-
-    fn with_entry_path(&self, error: ImageError, entry: &Entry) -> ImageError {
-        match error {
-            ImageError::NoSpace { .. } => self.io(entry, Errno::ENOSPC),
-            other => other,
-        }
     }
 }
 

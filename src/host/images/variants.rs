@@ -3,6 +3,8 @@
 //! The *root* of an image is its index, or its manifest if it has no index. An index may list
 //! variants whose blobs are not stored.
 
+use std::sync::Arc;
+
 use log::warn;
 use skep_model::image::digest::Digest;
 use skep_model::image::platform::Platform;
@@ -20,8 +22,8 @@ pub(super) struct Variant {
     pub(super) manifest: Digest,
     /// The configuration, then the layers, lowest first. Empty if the manifest is not stored.
     pub(super) blobs: Vec<Digest>,
-    /// Total size of `blobs`.
-    pub(super) bytes: u64,
+    /// Those of the layers. Empty if the configuration is not stored.
+    pub(super) diff_ids: Vec<Digest>,
 }
 
 impl Variant {
@@ -30,9 +32,14 @@ impl Variant {
         self.blobs.first().copied()
     }
 
-    /// The manifest and the blobs that it references.
+    /// The blob and the diff ID of each layer.
+    pub(super) fn layers(&self) -> impl Iterator<Item = (Digest, Digest)> + '_ {
+        self.blobs.iter().skip(1).copied().zip(self.diff_ids.iter().copied())
+    }
+
+    /// The manifest, and the blobs and layers that it references.
     pub(super) fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
-        std::iter::once(self.manifest).chain(self.blobs.iter().copied())
+        std::iter::once(self.manifest).chain(self.blobs.iter().chain(&self.diff_ids).copied())
     }
 }
 
@@ -58,9 +65,17 @@ impl Inner {
         }
     }
 
-    /// Whether all blobs of the variant are stored. Does not verify them.
+    /// Whether the store can save and serve the variant. Verifies nothing.
     pub(super) fn is_complete(&self, variant: &Variant) -> bool {
-        !variant.blobs.is_empty() && variant.digests().all(|digest| self.has_blob(&digest))
+        variant.id().is_some_and(|id| self.has_blob(&id) && self.has_blob(&variant.manifest))
+            && variant.blobs.len() == 1 + variant.diff_ids.len()
+            && variant.layers().all(|(blob, layer)| self.has_recipe(&layer) || self.has_blob(&blob))
+    }
+
+    /// The variants of a root, or the one platform of a loaded index that has this manifest.
+    pub(super) fn variants_of(&self, root: &Digest) -> Arc<[Variant]> {
+        let listed = self.state.lock().roots.by_digest.get(root).map(|it| it.variants.clone());
+        listed.unwrap_or_else(|| self.loaded_variant(*root).into_iter().collect())
     }
 
     /// Without a `declared` platform, the one in the configuration applies.
@@ -70,16 +85,14 @@ impl Inner {
         declared: Option<Platform>,
         manifest: Option<&Manifest>,
     ) -> Option<Variant> {
-        let platform = declared.or_else(|| {
-            let bytes = self.read_blob(&manifest?.config.digest).ok()?;
-            Some(manifest::read_configuration(&bytes, "configuration").ok()?.platform)
-        })?;
+        let configuration = manifest.and_then(|it| self.read_configuration(it.config.digest).ok());
+        let (platform, diff_ids) = configuration.map(|it| (it.platform, it.diff_ids)).unzip();
         let blobs = || manifest.into_iter().flat_map(Manifest::blobs);
         Some(Variant {
-            platform,
+            platform: declared.or(platform)?,
             manifest: digest,
             blobs: blobs().map(|blob| blob.digest).collect(),
-            bytes: blobs().fold(0, |sum, blob| sum.saturating_add(blob.size)),
+            diff_ids: diff_ids.unwrap_or_default(),
         })
     }
 

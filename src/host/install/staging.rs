@@ -16,7 +16,7 @@ use skep_os::child;
 use skep_os::tree::remove_tree;
 
 use super::start;
-use crate::images::decode::HashingReader;
+use skep_layer::HashingReader;
 
 /// The staging directory in the data root, and the log in the exec root.
 pub(super) const DIR: &str = "upgrade";

@@ -8,6 +8,9 @@ use super::{Empty, Labels, engine};
 /// The response header of `GET /images/get` that has the archive's size. Docker does not send it.
 pub const ARCHIVE_SIZE_HEADER: &str = "X-Skep-Archive-Size";
 
+/// The most samples of one [`LayerQuery`]. The response to each may have 2 MB.
+pub const LAYER_SAMPLES_MAX: usize = 16;
+
 engine! {
     /// An element of `GET /images/json`.
     ImageSummary {
@@ -165,6 +168,44 @@ engine! {
             /// skep's extension: the user has not asked to store this login, so the cluster stores it
             /// only if the registry refuses an anonymous pull.
             store_if_needed: bool,
+        }
+    }
+}
+
+engine! {
+    /// The body of `POST /skep/layers`, with which a client prepares a patch archive.
+    LayerQuery {
+        omit {
+            /// Digests of the archive's files, and diff IDs.
+            digests: Vec<String>,
+            /// A few files of each new layer, by its diff ID.
+            samples: BTreeMap<String, Vec<SampleFile>>,
+        }
+    }
+
+    SampleFile {
+        omit {
+            path: String,
+            size: u64,
+        }
+    }
+
+    LayerReport {
+        omit {
+            /// False until the cluster has the feature level for that.
+            accepts_patches: bool,
+            /// The diff ID of each queried digest whose layer the node has.
+            known: BTreeMap<String, String>,
+            /// The most similar stored layer for each sample.
+            bases: BTreeMap<String, BaseLayer>,
+        }
+    }
+
+    BaseLayer {
+        omit {
+            diff_id: String = "DiffID",
+            /// A little-endian number of eight bytes for each of its files, in base64.
+            file_keys: String,
         }
     }
 }

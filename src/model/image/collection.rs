@@ -43,7 +43,7 @@ pub struct LocalImage {
     pub names: ImageNames,
     /// Its names without tags and digests.
     pub repositories: BTreeSet<String>,
-    /// The diff ID and the disk space of each layer, compressed and unpacked together.
+    /// The diff ID and the disk space of each layer.
     pub layers: Vec<(Digest, u64)>,
     /// The time since the image was last pulled, loaded or used to create a container.
     pub idle: Duration,

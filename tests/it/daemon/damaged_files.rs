@@ -108,6 +108,8 @@ const TABLE: &[Row] = &[
     ("images/records/*", BOTH, [Ignored; 3]),
     ("images/blobs/*", BOTH, [Ignored; 3]),
     ("images/layers/*/layer", BOTH, [Ignored; 3]),
+    ("images/layers/*/recipe", BOTH, [Ignored; 3]),
+    ("images/without-blobs", BOTH, [Ignored; 3]),
     ("images/layers/*/fs/*", BOTH, [TasksFail; 3]),
     // The volume loses its labels. This row also resets the backoff of the row above.
     ("volumes/*/about", BOTH, [Ignored; 3]),

@@ -11,8 +11,8 @@ use crate::test_registry::{Registry, noise_archive, push_archive};
 const DISK_BYTES: u64 = 120 << 20;
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// With busybox, and stored both packed and unpacked, an image takes about 10 MB.
-const NOISE_BYTES: usize = 3 << 20;
+/// With busybox, an image takes about 10 MB.
+const NOISE_BYTES: usize = 7 << 20;
 
 fn run(node: &Node, line: &str) -> String {
     node.ok(&line.split(' ').collect::<Vec<_>>())
@@ -85,13 +85,13 @@ fn updates_on_a_small_disk_keep_the_current_previous_and_loaded_images() {
     push_archive(&node, &noise_archive(&node, "a:b", 9, 10 << 20), &image(9));
     node.fails(&["pull", &image(9)]);
     assert_eq!(tags(&node), "a v1 v6 v7");
-    run(&node, &format!("image load -i {}", noise_archive(&node, "own:b", 21, 0)));
+    run(&node, &format!("image load -i {}", noise_archive(&node, "own:b", 21, 2 << 20)));
     assert_eq!(tags(&node), "a b v6 v7");
 
     leave_free(&node, 1 << 20);
     push(8);
     let error = node.fails(&["pull", &image(8)]).err;
-    assert!(error.contains("without using the disk reserve of 67.1MB"), "{error}");
+    assert!(error.contains("beyond the disk reserve of 67.1MB"), "{error}");
     assert!(node.skep(&["info"]).err.contains("WARNING: low disk space"));
     let kept = "kept: 1 in use, 1 for the current or previous spec of a service, 2 loaded and";
     assert!(node.daemon_log().contains(kept), "{}", node.daemon_log());

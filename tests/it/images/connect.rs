@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use skep_base::error_chain;
-use skep_host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
+use skep_host::images::{ProxyConfig, RegistryConfig, host_platform};
 use skep_model::image::reference::Reference;
 
 use super::pull::{certificates, pull};
@@ -33,7 +33,7 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
 
     let (insecure, connect_timeout) = (vec![host.clone()], WAIT_TIMEOUT * 4);
     let config = RegistryConfig { insecure, connect_timeout, ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config);
     let (sender, result) = mpsc::channel();
     thread::spawn(move || sender.send(pull(&store, &format!("{host}/a:1")).0.unwrap_err()));
     let error = result.recv_timeout(WAIT_TIMEOUT).expect("the pull does not wait for IPv6");
@@ -44,7 +44,7 @@ fn silent_ipv6_addresses_do_not_stall_a_pull() {
 fn a_plain_http_registry_is_refused_with_the_setting_that_allows_it() {
     enter_private_network();
     let (dir, registry) = (TempDir::new(), Registry::start_at("10.99.0.1:0", "", ""));
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config());
     let reference = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
     let error = error_chain::format(&store.distribution(&reference, None, &|| false).unwrap_err());
     assert!(error.contains("insecure-registries"), "{error}");
@@ -85,7 +85,7 @@ fn https_uses_the_proxy_unless_no_proxy_matches() {
             _ => None,
         });
         let config = RegistryConfig { proxy, ca_files: vec![dir.path("ca.pem")], ..config() };
-        let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+        let store = super::open_with(&dir.path("store"), host_platform(), config);
         let error = pull(&store, &registry.name("a:1")).0.unwrap_err();
         assert!(error.contains("manifest unknown"), "{error}");
         let expected = is_proxied.then(|| registry.address.to_string());

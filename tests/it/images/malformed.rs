@@ -274,7 +274,7 @@ fn oci_layout_digests_and_sizes_are_verified() {
 #[test]
 fn bombs_hit_named_limits() {
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), host_platform(), small_limits()).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), small_limits());
     let zeros = Tar::default().file("zeros", &vec![0; 2 << 20]).finish();
     let many = (0..101).fold(Tar::default(), |tar, n| tar.file(&format!("f{n}"), b"")).finish();
     let compressed = |plain: &Vec<u8>, packed: Vec<u8>| {
@@ -314,7 +314,7 @@ fn bombs_hit_named_limits() {
         "the archive exceeds the limit of 2097152 bytes",
     );
     let three =
-        (0..3).fold(Tar::default(), |t, n| t.file(&format!("{n}"), &vec![0; (1 << 20) + 1]));
+        (0..3).fold(Tar::default(), |t, n| t.file(&format!("{n}"), &vec![b' '; (1 << 20) + 1]));
     assert_rejected(
         &store,
         &dir,

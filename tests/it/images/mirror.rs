@@ -20,7 +20,7 @@ use super::{TempDir, busybox_layout, config, enter_private_network, open};
 fn open_with_mirrors(dir: &TempDir, mirrors: &[String]) -> ImageStore {
     let mirrors = mirrors.iter().map(|text| Mirror::parse(text).unwrap()).collect();
     let config = RegistryConfig { mirrors, ..config() };
-    ImageStore::open(&dir.path("store"), host_platform(), config).unwrap()
+    super::open_with(&dir.path("store"), host_platform(), config)
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_lookup_may_wait_for_a_slow_mirror_but_not_for_a_refusing_registry() {
     let mirror = format!("127.0.0.1:1=http://{}", silent.local_addr().unwrap());
     let (dir, mirrors) = (TempDir::new(), vec![Mirror::parse(&mirror).unwrap()]);
     let config = RegistryConfig { mirrors, read_timeout: Duration::from_millis(100), ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config);
     for (image, has_slow_mirror) in [("127.0.0.1:1/a:1", true), ("127.0.0.1:2/a:1", false)] {
         let was_slow = Cell::new(false);
         let must_wait = || {

@@ -8,6 +8,7 @@ mod commands;
 mod connect;
 mod crash;
 mod deploy;
+mod disk_use;
 pub(crate) mod layouts;
 mod lists;
 mod load;
@@ -17,6 +18,7 @@ mod mirror;
 mod mock_registry;
 mod name_servers;
 mod partial;
+mod patches;
 mod peers;
 mod platforms;
 mod private_registry;
@@ -46,6 +48,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use skep_host::images::{ImageStore, Limits, RegistryConfig, host_platform};
+use skep_model::image::platform::Platform;
 
 /// A temporary directory, removed on drop.
 struct TempDir(PathBuf);
@@ -113,7 +116,14 @@ fn replace_file(dir: &TempDir, path: &str, text: &str) {
 }
 
 fn open(root: &Path) -> ImageStore {
-    ImageStore::open(root, host_platform(), config()).unwrap()
+    open_with(root, host_platform(), config())
+}
+
+/// The store of a node whose cluster has today's feature level.
+fn open_with(root: &Path, platform: Platform, config: RegistryConfig) -> ImageStore {
+    let store = ImageStore::open(root, platform, config).unwrap();
+    store.set_keeps_blobs(false);
+    store
 }
 
 /// Builds a two-layer OCI layout `layout:latest` with umoci from Debian's static busybox.

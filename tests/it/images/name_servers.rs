@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use skep_host::images::{ImageStore, ProxyConfig, RegistryConfig, host_platform};
+use skep_host::images::{ProxyConfig, RegistryConfig, host_platform};
 use skep_model::image::reference::Reference;
 
 use super::connect::start_proxy;
@@ -53,7 +53,7 @@ fn registry_and_proxy_resolve_at_the_first_server_that_responds() {
         (name == "HTTPS_PROXY").then(|| format!("http://hub.test:{}", address.port()))
     });
     let config = RegistryConfig { proxy, insecure: vec!["hub".to_owned()], ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config);
     let look_up = |host: &str| {
         let reference = Reference::parse(&format!("{host}/a:1")).unwrap();
         let start = Instant::now();

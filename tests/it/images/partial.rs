@@ -11,7 +11,7 @@ use super::{TempDir, config, open};
 /// Returns a store whose pull failed with the small layer complete and the large one cut.
 fn interrupted(dir: &TempDir) -> ImageStore {
     let registry = RegistryConfig { parallel_max: 1, attempts_max: 1, ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), registry);
     peers::pull(&store, &[&FakePeer::new("n", cut_then_down)]).unwrap_err();
     store
 }
@@ -82,6 +82,14 @@ fn partial_downloads_expire_and_are_pruned() {
                 assert_eq!(self.0.remove_partial_downloads().unwrap(), 0);
             }
             self.1.open(blob, offset)
+        }
+        fn open_layer(
+            &self,
+            diff_id: &skep_model::image::digest::Digest,
+            bases: &[skep_model::image::digest::Digest],
+            offset: u64,
+        ) -> std::io::Result<Box<dyn std::io::Read + Send>> {
+            self.1.open_layer(diff_id, bases, offset)
         }
     }
     let peer = Pruning(interrupted(&dir), FakePeer::new("n", correct));

@@ -66,7 +66,7 @@ type Response = io::Result<Box<dyn Read + Send>>;
 /// Receives the correct bytes from the requested offset, and the number of earlier requests.
 type Script = fn(Vec<u8>, usize) -> Response;
 
-/// Serves [`IMAGE`], with a script for the large layer or for every blob.
+/// Serves the blobs of [`IMAGE`] as a node that keeps them does, with a script for the large layer or for every blob.
 pub(super) struct FakePeer {
     name: &'static str,
     script: Script,
@@ -100,6 +100,10 @@ impl Peer for FakePeer {
         let rest = IMAGE.blobs.get(blob).ok_or(io::ErrorKind::NotFound)?[offset..].to_vec();
         let is_scripted = self.scripts_every_blob || *blob == IMAGE.large;
         if is_scripted { (self.script)(rest, earlier) } else { correct(rest, earlier) }
+    }
+
+    fn open_layer(&self, _: &Digest, _: &[Digest], _: u64) -> Response {
+        Err(io::ErrorKind::NotFound.into())
     }
 }
 
@@ -148,15 +152,19 @@ pub(super) fn pull(store: &ImageStore, peers: &[&dyn Peer]) -> Result<ImageRecor
     store.pull_for_task(&reference, None, &AtomicBool::new(false), Some(&copies), &mut |_| {})
 }
 
-/// Checks the unpacked files, and that the store can serve every blob.
+/// Checks the unpacked files, and that the store can serve the image.
 pub(super) fn assert_complete(store: &ImageStore, record: &ImageRecord) {
     let layers = store.layers(record).unwrap();
     let noise = std::fs::read(layers[0].join("noise")).unwrap();
     assert!(noise == noise_layer(1 << 20)[512..512 + (1 << 20)], "the file is damaged");
     assert_eq!(std::fs::read(layers[1].join("small")).unwrap(), b"one");
-    for (blob, bytes) in &IMAGE.blobs {
+    for layer in &record.layers {
+        store.send_layer((IMAGE.root, layer.diff_id), &[], 0, &mut io::sink()).unwrap();
+    }
+    let is_document = |(blob, _): &(&Digest, _)| ![IMAGE.small, IMAGE.large].contains(blob);
+    for (blob, bytes) in IMAGE.blobs.iter().filter(is_document) {
         let mut served = Vec::new();
-        store.open_blob(&IMAGE.root, blob).unwrap().read_to_end(&mut served).unwrap();
+        store.open_blob(&IMAGE.root, blob, 0).unwrap().read_to_end(&mut served).unwrap();
         assert!(served == *bytes, "{blob}");
     }
 }
@@ -176,7 +184,7 @@ pub(super) fn registry() -> MockRegistry {
 fn peer_delivers_an_image_without_the_registry() {
     let dir = TempDir::new();
     let store = open(&dir.path("store"));
-    // The node has the small layer unpacked, but not its gzip blob.
+    // The node has the small layer from a blob that was not compressed.
     store.load(&docker_archive(&[small_layer()], &["base:1"])[..], &mut |_| {}).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
@@ -193,7 +201,7 @@ fn peer_delivers_an_image_without_the_registry() {
     }
     assert!(listener.accept().is_err(), "the registry was contacted");
     for blob in IMAGE.blobs.keys() {
-        assert_eq!(peer.offsets(*blob), [0], "{blob} must be requested once");
+        assert_eq!(peer.offsets(*blob).len(), usize::from(*blob != IMAGE.small), "{blob}");
     }
     assert!(statuses.iter().any(|status| status == "Downloading from pi-2"), "{statuses:?}");
     drop(store);
@@ -205,7 +213,7 @@ fn peer_delivers_an_image_without_the_registry() {
     assert!(holding.loaded && !holding.platforms.is_empty(), "{holding:?}");
 
     // An ARMv7 node takes the ARMv6 image if no peer has the better one.
-    let store = ImageStore::open(&dir.path("v7"), Platform::linux("arm", "v7"), config()).unwrap();
+    let store = super::open_with(&dir.path("v7"), Platform::linux("arm", "v7"), config());
     pull(&store, &[&peer]).unwrap();
     assert_eq!(peer.offsets(digest(b"absent")), [0]);
 }
@@ -235,7 +243,7 @@ fn faulty_peer_does_not_fail_the_pull() {
     for (case, scripts) in cases {
         let dir = TempDir::new();
         let registry = RegistryConfig { parallel_max: 1, ..config() };
-        let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
+        let store = super::open_with(&dir.path("store"), host_platform(), registry);
         let fakes: Vec<_> = scripts.iter().map(|(script, _)| FakePeer::new("n", *script)).collect();
         let peers: Vec<&dyn Peer> = fakes.iter().map(|peer| -> &dyn Peer { peer }).collect();
         let record = pull(&store, &peers).unwrap_or_else(|e| panic!("{case}: {e}"));
@@ -257,7 +265,7 @@ fn error_lists_each_source_and_nothing_is_published() {
     };
     let dir = TempDir::new();
     let quick = RegistryConfig { throughput, ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), quick).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), quick);
     let trickle: Script = |bytes, _| Ok(Box::new(Trickle(Cursor::new(bytes))));
     let peers = [
         FakePeer::new("a", down).for_every_blob(),
@@ -345,6 +353,10 @@ fn layer_is_unpacked_during_its_download() {
         fn open(&self, blob: &Digest, _: u64) -> Response {
             Ok(Box::new(WaitForUnpack(Cursor::new(IMAGE.blobs[blob].clone()), self.0.clone())))
         }
+
+        fn open_layer(&self, _: &Digest, _: &[Digest], _: u64) -> Response {
+            Err(io::ErrorKind::NotFound.into())
+        }
     }
     let dir = TempDir::new();
     let store = open(&dir.path("store"));
@@ -360,7 +372,7 @@ fn a_cancelled_pull_does_not_retry_the_registry() {
         MockResponse::new(503, b"")
     });
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config());
     let reference = Reference::parse(&format!("{}/a:1", registry.address)).unwrap();
     store.pull_for_task(&reference, None, &CANCELLED, None, &mut |_| {}).unwrap_err();
     let is_get = |line: &str| line.starts_with("GET") && line.contains("/manifests/");

@@ -16,12 +16,12 @@ use skep_model::image::report::Removed;
 use skep_os::disk::state_file;
 
 use super::archive::{Tar, docker_archive, sha256};
-use super::layouts::{Layout, MultiPlatform, digest, named, path};
+use super::layouts::{Layout, MultiPlatform, digest, named};
 use super::store::flip_bit;
 use super::{TempDir, config};
 
 fn open(root: &Path, architecture: &str) -> ImageStore {
-    ImageStore::open(root, Platform::linux(architecture, ""), config()).unwrap()
+    super::open_with(root, Platform::linux(architecture, ""), config())
 }
 
 /// Returns the notices.
@@ -63,7 +63,7 @@ fn count(directory: &Path) -> usize {
 }
 
 #[test]
-fn all_platforms_are_stored_and_one_is_unpacked() {
+fn all_platforms_are_stored_and_one_gets_the_record() {
     let (dir, app) = (TempDir::new(), MultiPlatform::new("arm64"));
     let root = dir.path("store");
     assert_eq!(load(&open(&root, "amd64"), &app.archive), [""; 0]);
@@ -72,13 +72,13 @@ fn all_platforms_are_stored_and_one_is_unpacked() {
     assert_eq!(holdings(&store), ["app:1 arm64,amd64"]);
     let holding = store.inventory().remove(0);
     assert_eq!((holding.digest, holding.id), (app.root, digest(&app.amd64.config)));
-    assert!(holding.loaded && holding.bytes > app.amd64.layer["size"].as_u64().unwrap());
-    assert_eq!((count(&root.join("layers")), count(&root.join("blobs/sha256"))), (1, 7));
+    assert!(holding.loaded && holding.bytes == "amd64".len() as u64);
+    assert_eq!((count(&root.join("layers")), count(&root.join("blobs/sha256"))), (2, 5));
     assert_eq!(content(&store, &format!("any/name:7@{}", app.root)), "amd64");
     assert!(store.resolve("app:1").unwrap().repo_digests.is_empty());
-    for blob in [app.root, digest(&app.arm64.manifest), digest(&app.arm64.layer)] {
+    for blob in [app.root, digest(&app.arm64.manifest), digest(&app.arm64.config)] {
         let mut bytes = Vec::new();
-        store.open_blob(&app.root, &blob).unwrap().read_to_end(&mut bytes).unwrap();
+        store.open_blob(&app.root, &blob, 0).unwrap().read_to_end(&mut bytes).unwrap();
         assert_eq!(sha256(&bytes), blob.hex());
     }
 
@@ -90,8 +90,8 @@ fn all_platforms_are_stored_and_one_is_unpacked() {
     let tags = |root| store.inventory().into_iter().find(|it| it.digest == root).unwrap().tags;
     assert_eq!(tags(next.root), ["docker.io/library/app:1"]);
     assert_eq!(tags(app.root), ["docker.io/library/old:latest"]);
-    for blob in [digest(&next.arm64.layer), digest(&app.attestation)] {
-        assert_eq!(store.open_blob(&app.root, &blob).unwrap_err().kind(), ErrorKind::NotFound);
+    for blob in [digest(&next.arm64.config), digest(&app.attestation)] {
+        assert_eq!(store.open_blob(&app.root, &blob, 0).err().unwrap().kind(), ErrorKind::NotFound);
     }
 
     let removed = store.remove("old", false, &InUse::new).unwrap();
@@ -100,7 +100,7 @@ fn all_platforms_are_stored_and_one_is_unpacked() {
     let dangling = store.resolve_for_task(&format!("app@{}", app.root)).unwrap();
     assert!(dangling.repo_tags.is_empty() && dangling.repo_digests.is_empty());
     let pruned = store.prune(false, &|_| false, &InUse::new).unwrap().removed;
-    assert_eq!(pruned, [dangling.id, dangling.layers[0].diff_id].map(Removed::Deleted));
+    assert!(pruned.len() == 4 && pruned[0] == Removed::Deleted(dangling.id), "{pruned:?}");
     assert_eq!(store.remove("app:1", false, &InUse::new).unwrap().len(), 3);
     assert_eq!(count(&root.join("blobs/sha256")), 0);
     assert!(store.inventory().is_empty() && open(&root, "amd64").inventory().is_empty());
@@ -116,7 +116,7 @@ fn an_image_for_other_nodes_is_stored_and_saved_with_its_digest() {
     flip_bit(&root.join("records").join(digest(&app.arm64.config).hex()));
     let store = open(&root, "arm");
     assert_eq!(holdings(&store), ["app:1 arm64,amd64"]);
-    assert_eq!(count(&root.join("layers")), 0);
+    assert_eq!(count(&root.join("layers")), 2);
     assert!(store.resolve_for_task(&pinned).is_err(), "a 32-bit node cannot run it");
     // The index lists s390x, so such a node must fetch it instead of running another platform.
     assert!(open(&root, "s390x").resolve_for_task(&pinned).is_err());
@@ -140,14 +140,14 @@ fn an_image_for_other_nodes_is_stored_and_saved_with_its_digest() {
     let error = store.save(&["app:1"], &[Platform::linux("s390x", "")]).unwrap_err().to_string();
     assert!(error.contains("(linux/arm64, linux/amd64) does not match"), "{error}");
 
-    // A blob that is being saved outlives its image.
+    // A layer that is being saved outlives its image.
     let archive = arm64.save(&["app:1"], &[]).unwrap();
     let error = arm64.remove("app:1", false, &InUse::new).unwrap_err().to_string();
     assert!(error.contains("a running pull, load or save"), "{error}");
-    flip_bit(&dir.path("arm64").join(path(&app.amd64.layer)));
+    flip_bit(&arm64.layers(&arm64.resolve("app:1").unwrap()).unwrap()[0].join("f"));
     let mut partial = Vec::new();
-    let error = archive.write_to(&mut partial).unwrap_err().to_string();
-    assert!(error.contains("do not match its digest"), "{error}");
+    let error = skep_base::error_chain::format(&archive.write_to(&mut partial).unwrap_err());
+    assert!(error.contains("it is damaged"), "{error}");
     assert!(saved.starts_with(&partial), "no damaged byte may be sent");
 }
 

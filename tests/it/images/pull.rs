@@ -170,7 +170,7 @@ fn download_resumes_after_registry_restart() {
     // The first retry, after 50 ms, is refused. Retries then continue for more than a second.
     let registry = RegistryConfig { backoff: Duration::from_millis(50), ..config() };
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), registry);
     pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
     let range_requests = mock.requests().into_iter().filter(|request| request.path == blob);
     let offsets: Vec<usize> = range_requests.map(|request| request.range_start()).collect();
@@ -282,7 +282,7 @@ fn pull_selects_the_best_platform() {
         (Platform::linux("amd64", ""), "amd64"),
     ] {
         let dir = TempDir::new();
-        let store = ImageStore::open(&dir.path("store"), platform, config()).unwrap();
+        let store = super::open_with(&dir.path("store"), platform, config());
         pull(&store, &name).0.unwrap();
         let record = store.resolve(&name).unwrap();
         assert_eq!(read_text(&store.layers(&record).unwrap()[0].join("which")), expected);
@@ -294,8 +294,7 @@ fn pull_selects_the_best_platform() {
     }
     // Another platform can be requested explicitly.
     let dir = TempDir::new();
-    let store =
-        ImageStore::open(&dir.path("store"), Platform::linux("amd64", ""), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), Platform::linux("amd64", ""), config());
     let reference = Reference::parse(&name).unwrap();
     let pull_for = |platform: &str| {
         let (platform, cancelled) = (Platform::parse(platform).unwrap(), AtomicBool::new(false));
@@ -310,8 +309,7 @@ fn pull_selects_the_best_platform() {
     let error = pull_for("linux/s390x").unwrap_err();
     assert_eq!(error, "no matching manifest for linux/s390x in the manifest list entries");
     let dir = TempDir::new();
-    let store =
-        ImageStore::open(&dir.path("store"), Platform::linux("riscv64", ""), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), Platform::linux("riscv64", ""), config());
     let error = pull(&store, &name).0.unwrap_err();
     assert_eq!(error, "no matching manifest for linux/riscv64 in the manifest list entries");
 }
@@ -437,7 +435,7 @@ fn pull_handles_missing_images_and_transient_errors() {
         connect_timeout: Duration::from_millis(100),
         ..config()
     };
-    let store = ImageStore::open(&dir.path("quick"), host_platform(), quick).unwrap();
+    let store = super::open_with(&dir.path("quick"), host_platform(), quick);
     let reference = Reference::parse(&format!("{}/a:1", silent.local_addr().unwrap())).unwrap();
     let start = std::time::Instant::now();
     let error = store.distribution(&reference, None, &|| false).unwrap_err();
@@ -478,7 +476,7 @@ fn https_is_verified_against_a_custom_ca() {
     }
     let attempt = |registry: &Registry, config: RegistryConfig| {
         let dir = TempDir::new();
-        let store = ImageStore::open(&dir.path("store"), host_platform(), config).unwrap();
+        let store = super::open_with(&dir.path("store"), host_platform(), config);
         let reference = Reference::parse(&registry.name("a:1")).unwrap();
         store.pull(&reference, None, &mut |_| {}).map_err(|e| {
             assert_eq!(e.kind(), ErrorKind::Unavailable);
@@ -501,7 +499,7 @@ fn https_is_verified_against_a_custom_ca() {
 fn connection_refused_is_not_retried() {
     let dir = TempDir::new();
     let registry = RegistryConfig { backoff: Duration::from_secs(60), ..config() };
-    let store = ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), registry);
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(pull(&store, "127.0.0.1:1/x:1").0.unwrap_err()));
     let refused =

@@ -55,24 +55,23 @@ fn pulling_again_repairs_corruption() {
     let image = store.resolve(&name).unwrap();
     let layer = root.join("layers").join(image.layers[0].diff_id.hex());
 
-    // Corrupt the manifest, configuration and layer blobs. Remove the unpacked layer so that its
-    // blob is needed.
-    assert_eq!(blobs(&root).len(), 3);
+    assert_eq!(blobs(&root).len(), 2);
     corrupt_blobs(&root);
     fs::remove_dir_all(layer.join("fs")).unwrap();
     assert!(store.configuration(image.id).is_err());
-    assert!(content(&store, &name).unwrap_err().contains("is damaged"));
+    assert!(store.has_lost_layer(&image) && content(&store, &name).is_err());
     pull(&store, &name).0.unwrap();
     check_blobs(&root);
-    assert!(store.configuration(image.id).unwrap().is_some());
+    assert!(store.configuration(image.id).unwrap().is_some() && !store.has_lost_layer(&image));
     assert_eq!(content(&store, &name).unwrap(), "x");
 
-    // Only the layer's metadata remains, but its blob is intact.
-    fs::remove_dir_all(layer.join("fs")).unwrap();
     let before = mock.requests().len();
-    assert_eq!(content(&store, &name).unwrap(), "x", "unpacked again");
-    assert_eq!(mock.requests().len(), before, "without the registry");
-    check_blobs(&root);
+    pull(&store, &name).0.unwrap();
+    let requests = mock.requests().split_off(before);
+    assert!(
+        !requests.iter().any(|it| it.path.contains("/blobs/")),
+        "an intact layer was downloaded"
+    );
 }
 
 #[test]

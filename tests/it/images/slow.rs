@@ -26,7 +26,7 @@ fn store_with_short_timeouts(dir: &TempDir, attempts_max: u32) -> ImageStore {
         document_timeout: Duration::from_millis(500),
     };
     let registry = RegistryConfig { throughput: pace, attempts_max, parallel_max: 1, ..config() };
-    ImageStore::open(&dir.path("store"), host_platform(), registry).unwrap()
+    super::open_with(&dir.path("store"), host_platform(), registry)
 }
 
 /// Starts a registry with one image and throttles the paths that `is_slow` selects.
@@ -123,7 +123,7 @@ fn blocked_progress_reader_does_not_block_other_pulls() {
             .map_or(MockResponse::new(404, b""), |bytes| MockResponse::new(200, bytes))
     });
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config());
     let name = format!("{}/a:1", mock.address);
     let (is_blocked, resume) = (AtomicBool::new(false), AtomicBool::new(false));
     let reference = Reference::parse(&name).unwrap();
@@ -226,7 +226,7 @@ fn at_most_three_layers_download_concurrently() {
         MockResponse::new(200, bytes)
     });
     let dir = TempDir::new();
-    let store = ImageStore::open(&dir.path("store"), host_platform(), config()).unwrap();
+    let store = super::open_with(&dir.path("store"), host_platform(), config());
     pull(&store, &format!("{}/a:1", mock.address)).0.unwrap();
     assert_eq!(counts.0.lock().unwrap().1, 3);
 }

@@ -233,17 +233,6 @@ fn corrupt_files_are_detected_and_rebuilt_from_copies() {
     flip_bit(&layer_metadata);
     flip_bit(&path);
     assert_eq!(record(&open(&root)), original, "layer metadata must be rebuilt");
-    // A layer that is gone is unpacked again from its blob; a damaged blob is not used.
-    let layer = root.join("layers").join(original.layers[0].diff_id.hex());
-    let store = open(&root);
-    fs::remove_dir_all(&layer).unwrap();
-    let bottom = store.layers(&original).unwrap().pop().unwrap();
-    assert_eq!(fs::read_to_string(bottom.join("f")).unwrap(), "one");
-    fs::remove_dir_all(&layer).unwrap();
-    flip_bit(&root.join("blobs/sha256").join(original.layers[0].blob.unwrap().hex()));
-    let error = store.layers(&original).unwrap_err().to_string();
-    assert!(error.contains("is damaged: its bytes do not match its digest"), "{error}");
-    assert!(!layer.exists());
     // Without an intact copy the image is dropped, and the others remain.
     flip_bit(&path);
     flip_bit(&root.join("blobs/sha256").join(original.id.hex()));
@@ -323,7 +312,7 @@ impl Drop for SmallDisk {
 #[test]
 fn full_disk_is_reported_and_leaves_no_partial_files() {
     let (dir, registry) = (TempDir::new(), Registry::start(""));
-    let disk = SmallDisk::new(&dir.path("small"), "6m");
+    let disk = SmallDisk::new(&dir.path("small"), "3900k");
     let root = disk.0.join("store");
     let store = open(&root);
     load(&store, &[("f", "small")], &["small:1"]);
@@ -366,7 +355,7 @@ fn disk_reserve_is_enforced() {
     let mut config = super::config();
     config.limits.disk_reserve_bytes = u64::MAX / 2;
     let platform = skep_host::images::host_platform();
-    let store = ImageStore::open(&dir.path("store"), platform, config).unwrap();
+    let store = super::open_with(&dir.path("store"), platform, config);
     let layer = Tar::default().file("f", b"x").finish();
     let error = store.load(&docker_archive(&[layer], &["a:1"])[..], &mut |_| {}).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoSpace, "{error}");

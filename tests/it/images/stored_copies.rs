@@ -18,12 +18,12 @@ use super::archive::{Tar, docker_archive, gzip, sha256};
 use super::layouts::{Layout, digest, path};
 use super::mock_registry::{MockRegistry, MockResponse};
 use super::pull::{blob_path, image_paths, noise_layer, pull};
-use super::store::{SmallDisk, flip_bit};
+use super::store::flip_bit;
 use super::{TempDir, config};
 
 fn open(root: &Path, architecture: &str) -> ImageStore {
     let config = RegistryConfig { parallel_max: 1, ..config() };
-    ImageStore::open(root, Platform::linux(architecture, ""), config).unwrap()
+    super::open_with(root, Platform::linux(architecture, ""), config)
 }
 
 /// Serves the blobs of `layout`, and the given indexes under their tags.
@@ -47,6 +47,10 @@ impl Peer for LayoutPeer {
 
     fn open(&self, blob: &Digest, _: u64) -> io::Result<Box<dyn Read + Send>> {
         Ok(Box::new(Cursor::new(self.0.get(&blob.to_string()).ok_or(self.1)?.clone())))
+    }
+
+    fn open_layer(&self, _: &Digest, _: &[Digest], _: u64) -> io::Result<Box<dyn Read + Send>> {
+        Err(io::ErrorKind::NotFound.into())
     }
 }
 
@@ -143,17 +147,16 @@ fn pull_restores_a_missing_index_and_a_layer_that_save_found_damaged() {
     assert!(store.can_serve(&name) && store.inventory().len() == 1);
 
     let save = || store.save(&[&name], &[]).unwrap().write_to(&mut io::sink());
-    flip_bit(&root.join(path(&amd64.layer)));
+    flip_bit(&store.layers(&store.resolve(&name).unwrap()).unwrap()[0].join("f"));
     save().unwrap_err();
     pull(&store, &name).0.unwrap();
     save().unwrap();
 }
 
 #[test]
-fn blob_of_an_unpacked_layer_is_skipped_if_it_does_not_fit() {
+fn a_stored_layer_is_not_downloaded_in_another_compression() {
     let (dir, layers) = (TempDir::new(), [noise_layer(1 << 20)]);
-    let _disk = SmallDisk::new(&dir.path("small"), "8m");
-    let store = open(&dir.path("small/store"), "amd64");
+    let store = open(&dir.path("store"), "amd64");
     store.load(&docker_archive(&layers, &["base:1"])[..], &mut |_| {}).unwrap();
     let paths = image_paths("a", &layers);
     let blob = blob_path(&paths);
@@ -162,13 +165,8 @@ fn blob_of_an_unpacked_layer_is_skipped_if_it_does_not_fit() {
         bytes.map_or(MockResponse::new(404, b""), |bytes| MockResponse::new(200, bytes))
     });
     let name = format!("{}/a:1", registry.address);
-    fs::write(dir.path("small/filler"), vec![1; 5 << 20]).unwrap();
     pull(&store, &name).0.unwrap();
     assert!(registry.requests().iter().all(|request| request.path != blob));
-    assert!(!store.can_serve(&name));
-
-    fs::remove_file(dir.path("small/filler")).unwrap();
-    pull(&store, &name).0.unwrap();
     assert!(store.can_serve(&name));
 }
 

@@ -207,6 +207,30 @@ fn sent_bytes(node: &Node) -> u64 {
 }
 
 #[test]
+fn a_worker_gets_a_rebuilt_file_as_a_patch() {
+    const PADDING: usize = 4 << 20;
+    let cluster = Cluster::swarm(&["worker"]);
+    let (manager, worker) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let tarball = app_archive(manager, APP, "v1", PADDING);
+    run(manager, &format!("image load -q -i {}", tarball.display()));
+    create(manager, &format!("--constraint node.role==worker {APP}"));
+    wait_for_version(manager, 1, "v1");
+
+    let root = manager.dir.join("app-root");
+    let padding = [b"a new line\n".to_vec(), std::fs::read(root.join("padding")).unwrap()].concat();
+    std::fs::write(root.join("padding"), padding).unwrap();
+    let command = json!({ "Cmd": ["/busybox", "sh", "-c", "echo v2; exec /busybox sleep 1000"] });
+    archive(&tarball, APP, &root, &command);
+    run(manager, &format!("image load -q -i {}", tarball.display()));
+    let before = sent_bytes(manager);
+    run(manager, &format!("service update -d --image {APP} app"));
+    wait_for_version(manager, 1, "v2");
+    let sent = sent_bytes(manager) - before;
+    assert!(sent < PADDING as u64 / 4, "the manager has sent {sent} bytes");
+    assert!(worker.data_root().join("images/without-blobs").exists());
+}
+
+#[test]
 fn all_nodes_pull_an_image_from_the_registry_once() {
     const PADDING: usize = 8 << 20;
     let count = rounds(3, 10);

@@ -238,6 +238,26 @@ fn a_data_root_of_0_6_keeps_its_volume_its_bind_and_its_image_volume() {
 }
 
 /// Checks that `volume` holds what `kept_rows` held on a day of the recording.
+#[test]
+fn the_images_of_earlier_releases_lose_their_blobs_and_can_still_be_saved() {
+    for data_root in [DATA_ROOT_0_6, DATA_ROOT_0_10] {
+        with_data_root(data_root, |node| {
+            wait_for_oldest_level(&node);
+            let image = node.api("/images/site:1/json");
+            let layer = image["RootFS"]["Layers"][0].as_str().unwrap().trim_prefix("sha256:");
+            let blob = node.data_root().join("images/blobs/sha256").join(layer);
+            assert!(blob.exists(), "a rollback needs the blob");
+            node.ok(&["upgrade", "--finalize"]);
+            node.wait("the removal of the blob", || (!blob.exists()).then_some(()));
+            let archive = node.dir.join("site.tar").display().to_string();
+            node.ok(&["image", "save", "-o", &archive, "site:1"]);
+            let other = Node::swarm();
+            other.ok(&["image", "load", "-i", &archive]);
+            assert_eq!(other.api("/images/site:1/json")["Id"], image["Id"]);
+        });
+    }
+}
+
 fn assert_rows_of_day(node: &Node, volume: &str, day: usize) {
     let dir = node.data_root().join("volumes").join(volume).join("_data");
     assert_eq!(fs::read_to_string(dir.join("index.html")).unwrap(), format!("day {day}\n"));

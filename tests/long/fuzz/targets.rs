@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::hint::black_box;
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 use serde_json::json;
@@ -21,6 +21,8 @@ use skep_compose::load::{Options, load};
 use skep_compose::print::{Format, print};
 use skep_compose::project::Files;
 use skep_compose::translate::translate;
+use skep_layer::archive::Item;
+use skep_layer::{PatchReader, Region};
 use skep_logic::manager::wire as manager_wire;
 use skep_logic::restore::{self, LocalState};
 use skep_logic::store::Store;
@@ -51,6 +53,7 @@ pub(crate) const TARGETS: &[(&str, Target)] = &[
     ("json", json),
     ("manifest", manifest),
     ("message", skep_cli::fuzz_message),
+    ("patch", patch),
     ("rpc", rpc),
     ("site", skep_host::site::fuzz::site),
     ("tar", tar),
@@ -166,6 +169,48 @@ fn rpc(bytes: &[u8]) {
 
 /// An image layer and a volume archive. Corrects the checksum of each block that has a tar magic,
 /// which no mutation would keep valid.
+/// Every path names the same file. The store's own tests cover paths that lead out of a layer.
+struct OneFile(Region);
+
+impl skep_layer::Files for OneFile {
+    fn open(&self, _: &[u8]) -> io::Result<Region> {
+        Ok(self.0.clone())
+    }
+}
+
+/// Reads the input as operations, and as each format that has them in a zstd frame.
+#[expect(clippy::disallowed_types, reason = "a patch needs a file as its base")]
+fn patch(bytes: &[u8]) {
+    const OUTPUT_BYTES_MAX: u64 = 20 << 20;
+    let program = Region::whole(std::fs::File::open("/proc/self/exe").unwrap()).unwrap();
+    let base = OneFile(program.part(0, 100).unwrap());
+    let apply = |operations: &mut dyn Read| {
+        let mut output = PatchReader::new(operations, &base).take(OUTPUT_BYTES_MAX);
+        io::copy(&mut output, &mut io::sink()).is_ok()
+    };
+    black_box(apply(&mut &*bytes));
+    let mut frame = Vec::with_capacity(zstd_safe::compress_bound(bytes.len()));
+    zstd_safe::compress(&mut frame, bytes, -5).unwrap();
+    if let Ok((_, mut operations)) = skep_layer::stream::receive(&frame[..]) {
+        black_box(apply(&mut operations));
+    }
+    let mut input = &frame[..];
+    let Ok((_, mut archive)) = skep_layer::archive::Reader::new(&mut input) else { return };
+    while let Ok(item) = archive.next_item() {
+        let is_read = match item {
+            Item::End => false,
+            Item::Patch { .. } => apply(&mut archive),
+            Item::File { bytes, .. } => {
+                io::copy(&mut (&mut archive).take(bytes), &mut io::sink()).is_ok()
+            }
+            Item::Symlink { .. } | Item::HardLink { .. } | Item::Known { .. } => true,
+        };
+        if !is_read {
+            return;
+        }
+    }
+}
+
 fn tar(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     for block in

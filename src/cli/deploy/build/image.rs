@@ -10,12 +10,12 @@ use super::bases::Base;
 use super::builder::Builder;
 use super::layout::{Exported, Layout};
 use super::{check, tag};
-use crate::client::{Client, Payload, encode};
+use crate::client::{Client, encode};
 use crate::context::Context;
 use crate::deploy::spec::image_of;
 use crate::error::CliError;
+use crate::image_archive::Upload;
 use crate::output::age::{now_micros, parse_micros};
-use crate::output::progress_bar::ProgressBar;
 use crate::output::pull_progress;
 
 /// The build of one service's image.
@@ -129,8 +129,11 @@ fn inspect(client: &Client, image: &str) -> Result<ImageInspect, CliError> {
 }
 
 fn load(ctx: &mut Context, layout: &Layout) -> Result<(), CliError> {
-    let mut reader = ProgressBar::new("Sending", None).reader(layout.archive()?);
-    let archive = Payload::Tar { reader: &mut reader, source_name: "the built image" };
-    let response = ctx.client.stream("POST", "/images/load?quiet=1", archive)?;
+    let (client, source_name) = (&ctx.client, "the built image");
+    let upload = Upload { client, source_name, is_quiet: ctx.has_events(), lists_layers: false };
+    let response = match upload.patched(&layout.members()?)? {
+        Some(response) => response,
+        None => upload.unchanged(&mut layout.archive()?, None)?,
+    };
     pull_progress::render(response.body, ctx, false)
 }

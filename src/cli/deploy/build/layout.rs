@@ -14,6 +14,7 @@ use skep_model::image::platform::Platform;
 use skep_model::service::Labels;
 
 use crate::error::{CliError, plain};
+use crate::image_archive::{Members, temporary_directory};
 
 /// The start of the OCI media types.
 const OCI: &str = "application/vnd.oci.image";
@@ -60,8 +61,7 @@ impl Exported {
 
 impl Layout {
     pub(super) fn create() -> Result<Self, CliError> {
-        // `/tmp` may be in memory.
-        let parent = PathBuf::from(std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into()));
+        let parent = temporary_directory();
         remove_abandoned(&parent);
         let created = nix::unistd::mkdtemp(&parent.join("skep-build-XXXXXX"));
         let directory = created.map_err(io::Error::from).map_err(file_error(&parent))?;
@@ -138,12 +138,24 @@ impl Layout {
         Ok(())
     }
 
+    pub(super) fn members(&self) -> Result<Members, CliError> {
+        let root = self.write_index()?;
+        Members::of_layout(&root).map_err(file_error(&root))
+    }
+
     /// The layout as a tar archive.
     pub(super) fn archive(&self) -> Result<Packer, CliError> {
+        let root = self.write_index()?;
+        let root = File::open(&root).map_err(file_error(&root))?;
+        Packer::new(root, b".").map_err(|it| plain(it.to_string()))
+    }
+
+    /// Returns the root of the layout.
+    fn write_index(&self) -> Result<PathBuf, CliError> {
         let root = self.directory.join("image");
         let index = json!({"schemaVersion": 2, "manifests": self.manifests}).to_string();
-        let opened = fs::write(root.join("index.json"), index).and_then(|()| File::open(&root));
-        Packer::new(opened.map_err(file_error(&root))?, b".").map_err(|it| plain(it.to_string()))
+        fs::write(root.join("index.json"), index).map_err(file_error(&root))?;
+        Ok(root)
     }
 
     fn store(&self, content: &mut dyn Read) -> Result<Blob, CliError> {

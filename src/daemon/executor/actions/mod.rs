@@ -430,9 +430,9 @@ impl ActionRunner {
     /// follow a tag was pinned to the tag's digest at creation.
     fn missing_image(&self, name: &str) -> Result<Option<MissingImage>, StepError> {
         match self.images.resolve_for_task(name) {
-            Ok(_) => return Ok(None),
+            Ok(image) if !self.images.has_lost_layer(&image) => return Ok(None),
             Err(err) if err.kind() != ErrorKind::NotFound => return Err(err.into()),
-            Err(_) => {}
+            Ok(_) | Err(_) => {}
         }
         let image_ref = parse_reference(name)?;
         Ok(Some(MissingImage { registry: image_ref.domain().to_owned(), name: name.to_owned() }))

@@ -1,10 +1,10 @@
-//! Both ends of [`Call::Blob`]: a node reads a blob of an image from another node.
+//! Both ends of [`Call::Blob`]: a node reads a blob or a layer of an image from another node.
 //!
 //! **Invariant:** a node serves the blobs of an image only if a manager has authorized that for
 //! the caller.
 
 use std::collections::BTreeMap;
-use std::io::{Cursor, Read, Seek, SeekFrom};
+use std::io::{self, BufWriter, Cursor, Write};
 use std::sync::Arc;
 
 use async_channel::{Receiver, Sender};
@@ -12,15 +12,18 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_base::sync::Mutex;
 use skep_base::time::{Span, Time};
+use skep_host::images::{ImageError, ImageStore};
 use skep_host::peers::{AuthorizedCall, ConnectionError};
 use skep_model::image::digest::Digest;
 use skep_model::protocol::peer::{
-    BlobRequest, Call, EXEC_BYTES_MAX, ExecFailure, ExecMessage, Message, Refusal, Source,
+    BlobRequest, Call, EXEC_BYTES_MAX, ExecFailure, ExecMessage, LAYER_PATCH_LEVEL, LayerRequest,
+    Message, Refusal, Source,
 };
 use smol::future::or;
 
 use super::dial_at;
 use super::relay::{Incoming, Outgoing, relay};
+use crate::images::Request;
 use crate::rpc::{RpcClient, Shared};
 
 /// The most blobs that a node sends at once. It refuses further requests as busy.
@@ -66,18 +69,23 @@ pub(super) async fn serve(
         return Ok(());
     };
     let mut call = accepted.welcome().await?;
-    let Message::BlobRequest(request) = call.receive_request().await? else { return Ok(()) };
-    let is_offered = || shared.images.offers.renew(shared.clock.mono(), reader, request.image);
-    let (send_tx, messages) = async_channel::bounded(1);
+    let (image, request) = match call.receive_request().await? {
+        Message::BlobRequest(request) => (request.image, Request::Blob(request)),
+        Message::LayerRequest(request) => (request.image, Request::Layer(request)),
+        _ => return Ok(()),
+    };
+    let is_offered = || shared.images.offers.renew(shared.clock.mono(), reader, image);
+    let (send_tx, messages) = async_channel::bounded(4);
     let reading = async {
         let result = if is_offered() {
-            send_blob(shared, request, &send_tx).await
+            let (store, chunks) = (Arc::clone(&shared.images.fetcher.store), send_tx.clone());
+            smol::unblock(move || send(&store, &request, chunks)).await
         } else {
             Err("no manager has allowed this node to read the image".to_owned())
         };
         // The next blob must be readable, even if this one took longer than an offer lasts.
         if result.is_ok() {
-            shared.images.offers.add(shared.clock.mono(), reader, request.image);
+            shared.images.offers.add(shared.clock.mono(), reader, image);
         }
         let failed = |reason| ExecMessage::Failed(ExecFailure::Invalid(reason));
         let sent = send_tx.send(result.map_or_else(failed, |()| ExecMessage::Exited(0))).await;
@@ -92,49 +100,46 @@ pub(super) async fn serve(
     or(Box::pin(relay(call.connection, outgoing, incoming)), reading).await
 }
 
-async fn send_blob(
-    shared: &Shared,
-    request: BlobRequest,
-    chunks: &Sender<ExecMessage>,
-) -> Result<(), String> {
-    let store = Arc::clone(&shared.images.fetcher.store);
-    let mut file = smol::unblock(move || -> Result<Box<dyn Read + Send>, String> {
-        if let Some(bytes) = store.cached_manifest(&request.image, &request.blob) {
-            let mut cursor = Cursor::new(bytes);
-            cursor.set_position(request.offset);
-            return Ok(Box::new(cursor));
-        }
-        let opened = store.open_blob(&request.image, &request.blob);
-        let mut file = opened.map_err(|err| error_chain::format(&err))?;
-        file.seek(SeekFrom::Start(request.offset)).map_err(|err| err.to_string())?;
-        Ok(Box::new(file))
-    })
-    .await?;
-    loop {
-        let read;
-        (file, read) = smol::unblock(move || {
-            let mut bytes = Vec::with_capacity(4 * EXEC_BYTES_MAX);
-            let read = (&mut file).take(4 * EXEC_BYTES_MAX as u64).read_to_end(&mut bytes);
-            (file, read.map(|_| bytes))
-        })
-        .await;
-        let bytes = read.map_err(|err| format!("it cannot read its copy: {err}"))?;
-        if bytes.is_empty() {
-            return Ok(());
-        }
-        for chunk in bytes.chunks(EXEC_BYTES_MAX) {
-            chunks.send(ExecMessage::Data(chunk.to_vec())).await.map_err(|err| err.to_string())?;
-        }
+/// Passes data to the call in chunks. It fails once the caller has stopped reading.
+struct ChunkWriter(Sender<ExecMessage>);
+
+impl Write for ChunkWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let chunk = &bytes[..bytes.len().min(EXEC_BYTES_MAX)];
+        self.0.send_blocking(ExecMessage::Data(chunk.to_vec())).map_err(io::Error::other)?;
+        Ok(chunk.len())
     }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Blocks.
+fn send(store: &ImageStore, request: &Request, chunks: Sender<ExecMessage>) -> Result<(), String> {
+    let mut output = BufWriter::with_capacity(EXEC_BYTES_MAX, ChunkWriter(chunks));
+    let text = |err: ImageError| error_chain::format(&err);
+    let BlobRequest { image, blob, offset } = match request {
+        Request::Blob(request) => *request,
+        Request::Layer(LayerRequest { image, diff_id, bases, offset }) => {
+            return store.send_layer((*image, *diff_id), bases, *offset, &mut output).map_err(text);
+        }
+    };
+    let mut content = match store.cached_manifest(&image, &blob) {
+        Some(bytes) => {
+            let mut cursor = Cursor::new(bytes);
+            cursor.set_position(offset);
+            Box::new(cursor)
+        }
+        None => store.open_blob(&image, &blob, offset).map_err(text)?,
+    };
+    let sent = io::copy(&mut content, &mut output).and_then(|_| output.flush());
+    sent.map_err(|err| format!("it cannot read its copy: {err}"))
 }
 
 impl RpcClient {
     /// Reads a blob. The last message is `Exited` or `Failed`. Dropping the receiver ends the call.
-    pub(super) fn request_blob(
-        &self,
-        source: Source,
-        request: BlobRequest,
-    ) -> Receiver<ExecMessage> {
+    pub(super) fn request_blob(&self, source: Source, request: Request) -> Receiver<ExecMessage> {
         let (data, received) = async_channel::bounded(2);
         self.spawn(async move |shared: Arc<Shared>| {
             let dropped = async {
@@ -154,12 +159,22 @@ impl RpcClient {
 async fn receive(
     shared: &Shared,
     source: &Source,
-    request: BlobRequest,
+    request: Request,
     data: &Sender<ExecMessage>,
 ) -> Result<(), String> {
     let text = |err: ConnectionError| error_chain::format(&err);
     let mut connection = dial_at(shared, source.node, &source.address, Call::Blob).await?;
-    connection.sender.send(&Message::BlobRequest(request)).await.map_err(text)?;
+    let request = match request {
+        Request::Blob(request) => Message::BlobRequest(request),
+        Request::Layer(request) if connection.level() >= LAYER_PATCH_LEVEL => {
+            Message::LayerRequest(request)
+        }
+        Request::Layer(_) => {
+            let reason = ExecFailure::Invalid("it does not have the layer's blob".to_owned());
+            return data.send(ExecMessage::Failed(reason)).await.map_err(|err| err.to_string());
+        }
+    };
+    connection.sender.send(&request).await.map_err(text)?;
     // The relay ends when its outgoing channel closes.
     let (_open, messages) = async_channel::bounded(1);
     let outgoing = Outgoing { messages, control_messages: None };

@@ -10,11 +10,11 @@ use skep_base::error_chain;
 use skep_base::id::NodeId;
 use skep_host::peers::{AuthorizedCall, Connection, ConnectionError};
 use skep_model::protocol::peer::{
-    BlobRequest, Call, ExecMessage, ImageRequest, ImageResponse, Message, Refusal, Source,
+    Call, ExecMessage, ImageRequest, ImageResponse, Message, Refusal, Source,
 };
 use smol::future::or;
 
-use crate::images::Cluster;
+use crate::images::{Cluster, Request};
 use crate::rpc::images::tracker;
 use crate::rpc::{RpcClient, Shared, managers};
 
@@ -79,7 +79,7 @@ impl Cluster for RpcClient {
         receiver
     }
 
-    fn read_blob(&self, source: Source, request: BlobRequest) -> Receiver<ExecMessage> {
+    fn read_blob(&self, source: Source, request: Request) -> Receiver<ExecMessage> {
         self.request_blob(source, request)
     }
 }

@@ -37,12 +37,12 @@ pub use self::mirror::Mirror;
 pub use self::proxy::ProxyConfig;
 use self::response::{header, read_body};
 use super::auth::Credentials;
-use super::decode::digest_of;
 use super::error::{ImageError, Result};
 use super::limits::Limits;
 use super::manifest;
 use super::store::Inner;
 use super::throughput::ThroughputLimits;
+use skep_layer::digest_of;
 
 /// Registry client settings.
 #[derive(Clone, Debug)]

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use crate::images::limits::Limits;
 use crate::images::registry::RegistryConfig;
+use crate::images::siblings::Siblings;
 use crate::images::store::ImageStore;
 use crate::images::unpack::unpack;
 
@@ -39,9 +40,13 @@ fn directories_of_a_layer_take_bounded_memory() {
     let root = temp_dir("directories");
     // A repeated directory counts once, however it is spelled.
     let repeated: Vec<u8> = (0..100).flat_map(|n| entry(["a/", "./a"][n % 2], b'5', b"")).collect();
-    unpack(&repeated[..], &root, &limits).unwrap();
+    let unpack = |name: &str, mut tar: &[u8]| {
+        std::fs::create_dir_all(root.join(name).join("fs")).unwrap();
+        unpack(&mut tar, &root.join(name), Siblings::new(Vec::new()), &limits)
+    };
+    unpack("repeated", &repeated).unwrap();
     let many: Vec<u8> = (0..11).flat_map(|n| entry(&format!("d{n}/"), b'5', b"")).collect();
-    let error = unpack(&many[..], &root, &limits).unwrap_err().to_string();
+    let error = unpack("many", &many).unwrap_err().to_string();
     assert_eq!(error, "the list of the layer's directories exceeds the limit of 1000 bytes");
     std::fs::remove_dir_all(root).unwrap();
 }

@@ -275,7 +275,7 @@ calls! {
     Blob {
         number: 23,
         access: Access::Member,
-        requests: &[kinds::PEER_BLOB_REQUEST, kinds::PEER_EXEC],
+        requests: &[kinds::PEER_BLOB_REQUEST, kinds::PEER_LAYER_REQUEST, kinds::PEER_EXEC],
         responses: &[kinds::PEER_EXEC],
         exchange: Exchange::Stream,
         origin: CallOrigin::User,

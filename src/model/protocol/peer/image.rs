@@ -6,7 +6,7 @@
 //!  │◀─ Waiting ───────────────│── ImageCommand::List ────────▶│
 //!  │                          │── ImageCommand::Offer ───────▶│ lets the node read the image
 //!  │◀─ Admitted(Sources) ─────│                               │
-//!  │── BlobRequest ──────────────────────────────────────────▶│
+//!  │── BlobRequest or LayerRequest ──────────────────────────▶│
 //!  │◀─ data ──────────────────────────────────────────────────│
 //!  │── Progress …, close ────▶│ admits the next node          │
 //! ```
@@ -83,5 +83,23 @@ pub struct BlobRequest {
     /// The digest of its index, or of a manifest, configuration or layer.
     pub blob: Digest,
     /// The number of bytes to skip.
+    pub offset: u64,
+}
+
+/// From this feature level on, nodes store layers without their blobs, and send them as patches.
+pub const LAYER_PATCH_LEVEL: u32 = 14;
+
+/// The most layers that a node considers as the base of a patch.
+pub const BASES_MAX: usize = 120;
+
+/// Like [`BlobRequest`], for a layer. The data is a `skep_layer::stream`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerRequest {
+    /// The digest of the image.
+    pub image: Digest,
+    pub diff_id: Digest,
+    /// The diff IDs of the caller's layers, newest first. At most [`BASES_MAX`].
+    pub bases: Vec<Digest>,
+    /// The number of bytes of the tar stream to skip.
     pub offset: u64,
 }

@@ -10,7 +10,8 @@ use skep_base::time::Span;
 
 use super::{
     BlobRequest, ExecMessage, ExecRequest, Hello, ImageCommand, ImageRequest, ImageResponse, Join,
-    Joined, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine, Welcome,
+    Joined, LayerRequest, LogsRequest, Refusal, Registration, Renewed, SessionUpdate, TaskLine,
+    Welcome,
 };
 use crate::data_name::DataName;
 use crate::floating_ip::ProbeReport;
@@ -188,6 +189,8 @@ messages! {
         ImageResponse(ImageResponse) = PEER_IMAGE_RESPONSE(323), JOIN_BYTES_MAX;
         /// A node's request to another for a blob.
         BlobRequest(BlobRequest) = PEER_BLOB_REQUEST(324), SMALL_BYTES_MAX;
+        /// A node's request to another for a layer.
+        LayerRequest(LayerRequest) = PEER_LAYER_REQUEST(325), SMALL_BYTES_MAX;
     }
     opaque {
         /// A certificate request (PKCS#10, DER); the response is `Renewed`.

@@ -26,7 +26,8 @@ pub use self::call::Exchange;
 pub use self::call::{Call, CallOrigin, Side};
 pub use self::exec::{EXEC_BYTES_MAX, EXEC_UNACKED_CHUNKS_MAX};
 pub use self::exec::{ExecFailure, ExecMessage, ExecRequest, WindowSize};
-pub use self::image::{BlobRequest, ImageCommand, ImageRequest, ImageResponse, Source, Sources};
+pub use self::image::{BASES_MAX, BlobRequest, LAYER_PATCH_LEVEL, LayerRequest};
+pub use self::image::{ImageCommand, ImageRequest, ImageResponse, Source, Sources};
 pub use self::logs::LOG_TASKS_MAX;
 pub use self::logs::{LogsRequest, TaskLine};
 pub use self::message::MEMBER_BYTES_MAX;
@@ -299,6 +300,8 @@ pub enum SessionUpdate {
     /// Node states as the leader sees them, which managers show to users. Unlisted nodes are
     /// unchanged.
     States(Vec<(NodeId, NodeState)>),
+    /// The cluster's feature level. A node of level 13 does not get it.
+    FeatureLevel(u32),
 }
 
 impl std::fmt::Debug for SessionUpdate {
@@ -309,6 +312,7 @@ impl std::fmt::Debug for SessionUpdate {
             Self::Roots(roots) => write!(f, "Roots({})", roots.len()),
             Self::GossipKeys(keys) => write!(f, "GossipKeys({})", keys.len()),
             Self::Renew => f.write_str("Renew"),
+            Self::FeatureLevel(level) => write!(f, "FeatureLevel({level})"),
             Self::States(states) => f.debug_tuple("States").field(states).finish(),
         }
     }

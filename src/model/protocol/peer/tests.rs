@@ -249,6 +249,28 @@ fn image_transfers_have_golden_bytes() {
 }
 
 #[test]
+fn the_messages_for_layer_patches_are_frozen_and_fit_their_frames() {
+    use crate::image::digest::Digest;
+
+    let request = |bases| {
+        let (image, diff_id) = (Digest([1; 32]), Digest([2; 32]));
+        let bases = vec![Digest([3; 32]); bases];
+        Message::LayerRequest(LayerRequest { image, diff_id, bases, offset: u64::MAX })
+    };
+    let encode = |message: Message| {
+        let mut bytes = Vec::new();
+        message.encode_into(LAYER_PATCH_LEVEL, &mut bytes).unwrap();
+        let (frame, _) = wire::split(&bytes, limit(message.kind())).unwrap();
+        assert_eq!(Message::decode(&frame).unwrap(), message);
+        hex::encode(&bytes) + "\n"
+    };
+    encode(request(BASES_MAX));
+    let text = [request(1), Message::SessionUpdate(SessionUpdate::FeatureLevel(14))].map(encode);
+    expect_test::expect_file!["../../../../tests/data/wire/peer-layer-patches-level-14.hex"]
+        .assert_eq(&text.concat());
+}
+
+#[test]
 fn the_restart_flag_reaches_only_peers_at_level_2() {
     let register = |restarted| {
         Message::Register(Registration {

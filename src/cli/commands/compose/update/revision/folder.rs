@@ -22,7 +22,7 @@ use skep_model::problem::{Problem, argument};
 use skep_model::revision::Revision;
 
 use super::result;
-use crate::client::{Client, Payload, encode, nodes};
+use crate::client::{Client, encode, nodes};
 use crate::context::Context;
 use crate::deploy::apply::project_files;
 use crate::deploy::input_files;
@@ -31,6 +31,7 @@ use crate::deploy::revision::{self, ImageFiles, image_files, is_archive};
 use crate::deploy::select::load_stack;
 use crate::deploy::spec::image_of;
 use crate::error::{CliError, plain, report};
+use crate::image_archive::Upload;
 use crate::images::{has_loaded_tag, inspect, with_tag};
 use crate::input::text_file;
 use crate::json;
@@ -202,6 +203,10 @@ impl Folder {
             ctx.print_note(&Problem::new(format!("Loading {name}")).single_line())?;
             tags.extend(load_archive(&ctx.client, &name).map_err(|error| {
                 let problem = error.problem().prefixed(format!("cannot load {name}: "));
+                // A conflict names the image that a patch archive needs.
+                if matches!(error, CliError::Daemon { status: 409, .. }) {
+                    return plain(problem);
+                }
                 plain(problem.suffixed("\nCopy the archive again, or make room for it."))
             })?);
         }
@@ -301,11 +306,11 @@ fn sha256(path: &Path) -> io::Result<Digest> {
 
 /// Returns the canonical names of the archive's tags.
 fn load_archive(client: &Client, path: &str) -> Result<Vec<String>, CliError> {
-    let mut file =
+    let file =
         File::open(path).map_err(|source| CliError::File { path: path.to_owned(), source })?;
-    let archive = Payload::Tar { reader: &mut file, source_name: path };
+    let upload = Upload { client, source_name: path, is_quiet: true, lists_layers: false };
     let mut tags = Vec::new();
-    for line in client.stream("POST", "/images/load?quiet=1", archive)?.text()?.lines() {
+    for line in upload.archive(file)?.text()?.lines() {
         let message: ProgressMessage = json::decode(line)?;
         if !message.error.is_empty() {
             return Err(plain(message.error));
