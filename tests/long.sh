@@ -11,7 +11,7 @@ cd "$top"
 
 # Each stage with its usual minutes on two cores, without the first build of skep.
 stages=(sim:60 properties:10 fuzz:25 sabotage:15 variants:8 sweeps:25 kills:15 faults:25 linearizability:8 timing:90
-  mesh:5 postgres:25 standby:25 hint:10 boards:40 site:30 revisions:20 rollouts:7 walk_home:90 walk_cloud:150
+  mesh:5 postgres:25 standby:25 hint:10 boards:40 site:30 revisions:20 rollouts:7 shipping:25 walk_home:90 walk_cloud:150
   walk_site:210 stack:3 compose:18 builders:6 clients:10 dashboard:3 ssh:2 guides:17 hosts:4 vpn:3 upgrade:25 systemd:1
   bench:280 soak:25 install:15 release:70 again:25 hybrid:5 deny:5 advisories:1 clone:30 vm:75 booted:30
   booted_site:35 arm:60)
@@ -121,6 +121,9 @@ stage_revisions() { tests/long/revisions/run.sh; }
 # Good and bad releases of the site guide's application lose no acknowledged write of a client, and stay
 # within the guide's downtime. Its timing needs an idle machine.
 stage_rollouts() { tests/long/rollouts/run.sh; }
+
+# Changes of real images stay within their budgets of bytes sent and written, also through power cuts.
+stage_shipping() { tests/long/shipping/run.sh; }
 
 # Walks at random through chores and accidents: STEPS (default 250) steps with short intervals, and then
 # DEFAULT_STEPS (default 50) with the default intervals and PostgreSQL.
