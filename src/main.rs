@@ -105,7 +105,7 @@ fn main() -> ExitCode {
                 run_daemon,
                 run_demo: demo::run,
             };
-            skep_cli::run(args, name == "docker", hooks)
+            skep_cli::run(args, name == "docker", Some(hooks))
         }
     }
 }

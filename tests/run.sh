@@ -21,7 +21,7 @@ known=(format shell javascript build simulation lints core layout smoke serial s
   privileged variants)
 # These need only CPU. They run at the lowest priority whenever later stages leave a core idle.
 background=(format shell javascript lints simulation core)
-unit_targets=(--lib --bins --test fuzz_inputs)
+unit_targets=(--lib --bins --test fuzz_inputs --test client)
 threads=${TEST_THREADS:-10}
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.

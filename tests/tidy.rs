@@ -62,6 +62,7 @@ const LOGIC_LAYERS: &[&str] = &[
 ];
 
 const CLI_LAYERS: &[&str] = &[
+    "main",
     "commands",
     "deploy",
     "attach",
@@ -70,8 +71,9 @@ const CLI_LAYERS: &[&str] = &[
     "tasks",
     "backup_lock",
     "export_stream",
-    "local_only",
+    "machine",
     "node_warnings",
+    "docker_context",
     "credentials",
     "input",
     "output",
@@ -89,6 +91,7 @@ const CLI_LAYERS: &[&str] = &[
     "live_view",
     "poll",
     "text",
+    "platform",
     "defaults",
 ];
 

@@ -11,16 +11,16 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 
-use rustix::fs::{self, AtFlags, CWD, FileType, Mode, OFlags, makedev};
+use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::acl::is_acl;
 use super::error::{ArchiveError, Result};
-use super::exact;
 use super::metadata::{CAPABILITY, Fidelity, Metadata};
 use super::reader::{Entry, Kind, TarStream};
 use super::sparse::Extent;
-use super::tree::{self, DEPTH_MAX, Tree, descriptor_path};
+use super::tree::{DEPTH_MAX, Tree};
+use super::{exact, platform};
 
 const COPY_BYTES: usize = 64 << 10;
 
@@ -200,8 +200,8 @@ impl<'a> Extractor<'a> {
             (Err(error), Some((name, parents))) if error.kind() == io::ErrorKind::NotFound => {
                 let (parent, mode) = (self.create_parents(parents)?, Mode::from_raw_mode(0o755));
                 fs::mkdirat(&parent, *name, mode)?;
-                let created = tree::open_child(&parent, name)?;
-                let mut metadata = Metadata { mode: Some(mode.bits()), ..Metadata::default() };
+                let created = platform::open_child(&parent, name)?;
+                let mut metadata = Metadata { mode: Some(0o755), ..Metadata::default() };
                 if let Owner::Fixed(uid, gid) = self.options.owner {
                     metadata.owner = Some((uid, gid));
                 }
@@ -229,8 +229,8 @@ impl<'a> Extractor<'a> {
                 fs::mkdirat(parent, name, Mode::RWXU)?;
             }
         }
-        let file = tree::open_child(parent, name)?;
-        if tree::is_kernel_file_system(&file)? {
+        let file = platform::open_child(parent, name)?;
+        if platform::is_kernel_file_system(&file)? {
             return Ok(());
         }
         if self.is_exact {
@@ -302,9 +302,8 @@ impl<'a> Extractor<'a> {
         link: &[&[u8]],
         data: &mut Source<'_>,
     ) -> io::Result<()> {
-        let (name, private) = (&self.temporary_name[..], Mode::RUSR | Mode::WUSR);
-        let device = makedev(entry.device.0, entry.device.1);
-        let create_node = |kind| fs::mknodat(parent, name, kind, private, device);
+        let name = &self.temporary_name[..];
+        let create_node = |kind| platform::create_node(parent, name, kind, entry.device);
         let mut written = None;
         match entry.kind {
             Kind::HardLink => {
@@ -319,7 +318,7 @@ impl<'a> Extractor<'a> {
             Kind::Fifo => create_node(FileType::Fifo)?,
             Kind::Directory => return Err(Errno::ISDIR.into()),
         }
-        let file = written.map_or_else(|| tree::open_child(parent, name), Ok)?;
+        let file = written.map_or_else(|| platform::open_child(parent, name), Ok)?;
         if self.is_exact {
             return exact::apply_metadata(&file, entry);
         }
@@ -335,13 +334,12 @@ fn write_file(
     data: &mut Source<'_>,
     buffer: &mut [u8],
 ) -> io::Result<File> {
-    let open = |name: &[u8], flags| {
-        let flags = flags | OFlags::WRONLY | OFlags::CLOEXEC;
-        fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
-    };
-    let unnamed = open(b".", OFlags::TMPFILE);
+    let unnamed = platform::create_unnamed(parent);
     let is_unnamed = unnamed.is_ok();
-    let mut file = unnamed.or_else(|_unsupported| open(name, OFlags::CREATE | OFlags::EXCL))?;
+    let mut file = unnamed.or_else(|_unsupported| {
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+        fs::openat(parent, name, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+    })?;
     if let Some(map) = data.take_sparse_map() {
         file.set_len(map.size)?;
         for Extent { offset, length } in map.extents {
@@ -352,7 +350,7 @@ fn write_file(
         copy(data, &mut file, buffer)?;
     }
     if is_unnamed {
-        fs::linkat(CWD, descriptor_path(&file), parent, name, AtFlags::SYMLINK_FOLLOW)?;
+        platform::link_unnamed(&file, parent, name)?;
     }
     Ok(file)
 }
@@ -383,7 +381,7 @@ fn is_directory(parent: &File, name: &[u8]) -> io::Result<Option<bool>> {
 
 /// Opens a file that is about to be removed, if it exists. Fails for a mount point.
 fn open_for_removal(parent: &File, name: &[u8]) -> io::Result<Option<File>> {
-    match tree::open_child_on_same_mount(parent, name) {
+    match platform::open_child_on_same_mount(parent, name) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
             Err(conflict("cannot replace a mount point"))
@@ -401,7 +399,7 @@ fn remove(parent: &File, name: &[u8], depth: usize) -> io::Result<()> {
     if depth >= DEPTH_MAX {
         return Err(conflict("the directory to replace is nested too deeply"));
     }
-    for child in std::fs::read_dir(descriptor_path(&file))? {
+    for child in platform::read_dir(&file)? {
         remove(&file, child?.file_name().as_bytes(), depth + 1)?;
     }
     Ok(fs::unlinkat(parent, name, AtFlags::REMOVEDIR)?)

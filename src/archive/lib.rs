@@ -5,7 +5,7 @@
 //! [`restore`] make exact copies of a whole directory.
 //!
 //! **Invariant:** neither an archive nor a tree is trusted, and another process may change a tree
-//! at any time. Every file is first opened with `O_PATH`, which has no side effects, and is then
+//! at any time. On a node, every file is first opened with `O_PATH`, which has no side effects, and is then
 //! checked and used through that descriptor.
 
 #![allow(
@@ -26,6 +26,7 @@ pub mod metadata;
 pub mod mounts;
 pub mod origin;
 mod pack;
+mod platform;
 mod privileged;
 mod reader;
 mod sparse;
@@ -40,6 +41,9 @@ pub use error::ArchiveError;
 pub use extract::{ExtractOptions, Extracted, Owner, Rename, extract};
 pub use listing::for_each_file;
 pub use pack::Packer;
+pub use platform::{create_unnamed, link_unnamed, open_child_on_same_mount, open_handle};
+#[cfg(target_os = "linux")]
+pub use platform::{descriptor_path, open_with_retries};
 pub use privileged::Privileged;
 pub use reader::{Entry, Kind, TarStream};
-pub use tree::{Symlinks, Tree, descriptor_path, open_child_on_same_mount, open_with_retries};
+pub use tree::{Symlinks, Tree};

@@ -5,17 +5,16 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
-use rustix::fs::{self, AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags};
+use rustix::fs::{self, Gid, Timespec, Timestamps, Uid};
 use rustix::io::Errno;
 
 use super::acl::{ACCESS_ACL, is_acl, mode_without_acl};
 use super::origin::is_origin;
+use super::platform::{self, NO_XATTR};
 use super::reader::{Entry, Kind};
-use super::tree::descriptor_path;
 
 /// The kernel's limit for both a list of attribute names and an attribute value.
 const XATTR_BYTES_MAX: usize = 64 << 10;
@@ -101,7 +100,7 @@ impl Metadata {
         // The owner is first, because a change of owner clears capabilities and set-ID bits.
         if let Some((uid, gid)) = self.owner {
             let (user, group) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
-            fs::chownat(file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH)
+            platform::set_owner(file, user, group)
                 .map_err(|errno| failed(&format!("change its owner to {uid}:{gid}"), errno))?;
         }
         match fidelity {
@@ -121,12 +120,7 @@ impl Metadata {
         }
         if let Some(mode) = self.mode {
             // Setting the ACL then widens the group bits to its mask.
-            let mode = acl.map_or(mode, |acl| mode_without_acl(mode, acl));
-            let mode = Mode::from_raw_mode(mode & 0o7777);
-            match fs::fchmod(file, mode) {
-                Err(Errno::BADF) => fs::chmod(descriptor_path(&file), mode)?,
-                result => result?,
-            }
+            platform::set_mode(file, acl.map_or(mode, |acl| mode_without_acl(mode, acl)))?;
         }
         let has_acl = acl.map_or(Ok(true), |acl| set_xattr(file, ACCESS_ACL, acl, fidelity))?;
         if let Some(mtime) = self.mtime {
@@ -151,11 +145,7 @@ pub fn set_mtime(
     if fidelity == Fidelity::Exact {
         times.last_access.tv_nsec = fs::UTIME_OMIT;
     }
-    Ok(match fs::utimensat(file, c"", &times, AtFlags::EMPTY_PATH) {
-        // The flag needs Linux 5.8.
-        Err(Errno::INVAL) => fs::utimensat(CWD, descriptor_path(&file), &times, AtFlags::empty()),
-        result => result,
-    }?)
+    Ok(platform::set_times(file, &times)?)
 }
 
 /// Returns false if the file system refused an attribute that the copy may lose.
@@ -165,7 +155,7 @@ fn set_xattr(
     value: &[u8],
     fidelity: Fidelity,
 ) -> io::Result<bool> {
-    match fs::setxattr(descriptor_path(&file), name, value, XattrFlags::empty()) {
+    match platform::set_xattr(file, name, value) {
         Ok(()) => Ok(true),
         Err(errno) if fidelity.may_lose(name, errno) => Ok(false),
         Err(errno) => {
@@ -184,22 +174,21 @@ fn failed(operation: &str, errno: Errno) -> io::Error {
 }
 
 /// The names of a file's attributes, each followed by a zero byte.
-fn list_xattrs(path: &Path) -> io::Result<Vec<u8>> {
+fn list_xattrs(file: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     // Most files have no attributes, so try a tiny buffer before allocating.
-    if matches!(fs::listxattr(path, &mut [0u8; 1][..]), Ok(0) | Err(Errno::NOTSUP)) {
+    if matches!(platform::list_xattrs(file, &mut [0]), Ok(0) | Err(Errno::NOTSUP)) {
         return Ok(Vec::new());
     }
     let mut names = vec![0u8; XATTR_BYTES_MAX];
-    let length = fs::listxattr(path, &mut names[..])?;
+    let length = platform::list_xattrs(file, &mut names)?;
     names.truncate(length);
     Ok(names)
 }
 
 pub fn remove_xattrs(file: BorrowedFd<'_>, is_removed: fn(&[u8]) -> bool) -> io::Result<()> {
-    let path = descriptor_path(&file);
-    for name in list_xattrs(&path)?.split(|byte| *byte == 0).filter(|name| is_removed(name)) {
-        match fs::removexattr(&path, name) {
-            Err(Errno::NODATA | Errno::NOTSUP) => {}
+    for name in list_xattrs(file)?.split(|byte| *byte == 0).filter(|name| is_removed(name)) {
+        match platform::remove_xattr(file, name) {
+            Err(NO_XATTR | Errno::NOTSUP) => {}
             removed => removed?,
         }
     }
@@ -208,13 +197,13 @@ pub fn remove_xattrs(file: BorrowedFd<'_>, is_removed: fn(&[u8]) -> bool) -> io:
 
 /// Reads attributes in the order of their names. `file` may be an `O_PATH` descriptor.
 pub fn read_xattrs(file: &File, is_kept: fn(&[u8]) -> bool) -> io::Result<Xattrs> {
-    let path = descriptor_path(file);
+    let file = file.as_fd();
     let (mut xattrs, mut value, mut bytes) = (Xattrs::new(), Vec::new(), 0);
-    for name in list_xattrs(&path)?.split(|byte| *byte == 0).filter(|name| is_kept(name)) {
+    for name in list_xattrs(file)?.split(|byte| *byte == 0).filter(|name| is_kept(name)) {
         value.resize(XATTR_BYTES_MAX, 0u8);
-        let length = match fs::getxattr(&path, name, &mut value[..]) {
+        let length = match platform::get_xattr(file, name, &mut value) {
             // Another process has removed it since.
-            Err(Errno::NODATA) => continue,
+            Err(NO_XATTR) => continue,
             read => read?,
         };
         bytes += name.len() + length;

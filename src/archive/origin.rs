@@ -22,6 +22,7 @@ use rustix::fs::{XattrFlags, getxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
 use super::error::Result;
+use super::platform::NO_XATTR;
 use super::reader::{Kind, TarStream};
 
 /// Containers can neither read nor set a `trusted.*` attribute.
@@ -187,7 +188,7 @@ pub fn set(path: &Path, origin: &str) -> io::Result<()> {
         setxattr(path, XATTR, origin.as_bytes(), XattrFlags::empty())
     };
     match result {
-        Ok(()) | Err(Errno::NODATA | Errno::NOTSUP | Errno::ROFS | Errno::PERM) => Ok(()),
+        Ok(()) | Err(NO_XATTR | Errno::NOTSUP | Errno::ROFS | Errno::PERM) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
 }

@@ -7,18 +7,16 @@
 use std::collections::HashMap;
 use std::fs::{File, Metadata, ReadDir};
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Take};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
-
-use rustix::fs::{major, minor};
 
 use super::error::{ArchiveError, Result};
 use super::metadata::{is_portable_xattr, is_volume_xattr, mtime_of, read_xattrs};
 use super::reader::{Entry, Kind};
 use super::sparse::{Extent, SparseMap};
-use super::tree::{self, DEPTH_MAX, descriptor_path};
-use super::{exact, header};
+use super::tree::DEPTH_MAX;
+use super::{exact, header, platform};
 
 /// Memory for the paths of files with several links. Beyond it, further links become copies.
 const LINKS_BYTES_MAX: usize = 16 << 20;
@@ -107,7 +105,7 @@ impl Packer {
             if self.skipped.iter().any(|it| it.as_os_str().as_bytes() == path) {
                 continue;
             }
-            let added = match tree::open_child(&directory.file, name.as_bytes()) {
+            let added = match platform::open_child(&directory.file, name.as_bytes()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.and_then(|file| self.add(file, &path)),
             };
@@ -133,8 +131,8 @@ impl Packer {
             entry.xattrs = exact::encode_xattrs(read_xattrs(&file, is_volume_xattr)?);
         }
         match entry.kind {
-            Kind::Symlink => entry.link = nix::fcntl::readlinkat(&file, "")?.into_vec(),
-            Kind::Regular | Kind::Directory if tree::is_kernel_file_system(&file)? => {}
+            Kind::Symlink => entry.link = platform::read_link(&file)?,
+            Kind::Regular | Kind::Directory if platform::is_kernel_file_system(&file)? => {}
             Kind::Regular => return self.add_regular(&file, &metadata, entry).map(|()| true),
             Kind::Directory if self.directories.len() >= DEPTH_MAX => {
                 let reason = format!("directories are nested more than {DEPTH_MAX} levels deep");
@@ -142,7 +140,7 @@ impl Packer {
             }
             Kind::Directory => {
                 self.add_portable_xattrs(&file, &mut entry)?;
-                let names = std::fs::read_dir(descriptor_path(&file))?;
+                let names = platform::read_dir(&file)?;
                 self.directories.push(Directory { file, path: entry.path.clone(), names });
             }
             Kind::HardLink | Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {}
@@ -158,10 +156,7 @@ impl Packer {
         mut entry: Entry,
     ) -> io::Result<()> {
         self.add_portable_xattrs(file, &mut entry)?;
-        // Without O_NONBLOCK, a lease on the file would block the open.
-        let mut options = File::options();
-        options.read(true).custom_flags(nix::libc::O_NONBLOCK);
-        let (file, size) = (options.open(descriptor_path(file))?, metadata.len());
+        let (file, size) = (platform::open_for_reading(file)?, metadata.len());
         let map = if self.is_exact && metadata.blocks().saturating_mul(512) < size {
             SparseMap::of_file(&file, size)?
         } else {
@@ -262,7 +257,7 @@ fn entry_of(metadata: &Metadata, path: &[u8]) -> Option<Entry> {
         gid: metadata.gid(),
         size: 0,
         mtime: mtime_of(metadata),
-        device: (major(metadata.rdev()), minor(metadata.rdev())),
+        device: platform::device_of(metadata),
         xattrs: Vec::new(),
     })
 }

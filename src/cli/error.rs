@@ -28,6 +28,13 @@ pub(crate) enum CliError {
         start_hint(.host)
     )]
     NotRunning { host: String },
+    /// The user of the client-only build has named no daemon.
+    #[error(
+        "This is the client-only build of skep, and no node is named.\n\
+         Set SKEP_HOST=ssh://USER@NODE, or use a Docker context with an ssh:// address: see 'skep \
+         help remote-deploy'."
+    )]
+    NoHost,
     /// The socket may not be opened by this user.
     #[error("{}", permission_denied(.host))]
     Permission { host: String },

@@ -1,7 +1,7 @@
 //! The CLI: parses arguments, calls the daemon over its socket and prints Docker-compatible output.
 //!
 //! It only uses the Engine API and keeps no state of its own. Other operations, such as starting or
-//! running a daemon, are injected as [`Hooks`].
+//! running a daemon, are injected as [`Hooks`]. The client-only build, `main.rs`, has none.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,6 +22,7 @@ mod context;
 mod credentials;
 mod defaults;
 mod deploy;
+mod docker_context;
 mod embedded;
 mod error;
 mod export_stream;
@@ -32,12 +33,13 @@ mod input;
 mod json;
 mod json_progress;
 mod live_view;
-mod local_only;
+mod machine;
 mod manual;
 mod message;
 mod node_warnings;
 pub mod output;
 pub mod parse;
+mod platform;
 mod poll;
 mod tasks;
 mod text;
@@ -49,6 +51,7 @@ use std::process::ExitCode;
 use argh::{ArgsInfo, FromArgs};
 use args::swarm::{Swarm, SwarmCommand};
 use args::{Command, Skep};
+use client::Client;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use commands::backup::fuzz::header as fuzz_backup_header;
 use context::{Context, columns};
@@ -66,6 +69,7 @@ use self::commands::{
 };
 use self::defaults::{DEFAULT_HOST, DOCKER_HOST};
 use self::input::join_file;
+use self::machine::Machine;
 
 /// Default name prefix for the demo's machines.
 const DEMO_NAME: &str = "skep-demo";
@@ -80,7 +84,7 @@ pub fn reject_non_utf8_argument(arg: &std::ffi::OsStr) -> ExitCode {
 }
 
 /// Runs one command. `args` excludes the program name, which `is_docker` describes.
-pub fn run(args: Vec<String>, is_docker: bool, hooks: Hooks) -> ExitCode {
+pub fn run(args: Vec<String>, is_docker: bool, hooks: Option<Hooks>) -> ExitCode {
     if let [request, arguments @ ..] = args.as_slice()
         && request == completion::COMPLETE_COMMAND
     {
@@ -95,23 +99,46 @@ pub fn run(args: Vec<String>, is_docker: bool, hooks: Hooks) -> ExitCode {
         Ok(skep) => skep,
         Err(exit) => return fail(&error::plain(exit.output.trim_end())),
     };
-    let host_option = skep.host.or_else(|| std::env::var(HOST_VARIABLE).ok());
-    let is_local = matches!(skep.command, Command::Daemon(_) | Command::Demo(_));
-    let host_option = host_option.or_else(|| (is_docker && !is_local).then(docker_host)?);
-    if let Err(error) = local_only::check(&skep.command, host_option.as_deref()) {
-        return fail(&error);
-    }
-    if let Command::Daemon(daemon) = skep.command {
-        return (hooks.run_daemon)(daemon_args(daemon.args, host_option));
-    }
-    if let Command::Demo(demo) = skep.command {
-        return (hooks.run_demo)(demo.name.as_deref().unwrap_or(DEMO_NAME), demo.clean);
-    }
-    match execute(skep.command, host_option, &hooks, (&args, &invocation)) {
-        Ok(()) => ExitCode::SUCCESS,
+    let result = chosen_host(&skep, is_docker, hooks.is_none()).and_then(|host| {
+        let machine = Machine::new(hooks, host.as_deref());
+        match skep.command {
+            Command::Daemon(daemon) => {
+                Ok((machine.hooks("daemon")?.run_daemon)(daemon_args(daemon.args, host)))
+            }
+            Command::Demo(demo) => {
+                let name = demo.name.as_deref().unwrap_or(DEMO_NAME);
+                Ok((machine.hooks("demo")?.run_demo)(name, demo.clean))
+            }
+            command => {
+                execute(command, host, &machine, (&args, &invocation)).map(|()| ExitCode::SUCCESS)
+            }
+        }
+    });
+    match result {
+        Ok(code) => code,
         Err(CliError::Status(status)) => ExitCode::from(status),
         Err(error) => fail(&error),
     }
+}
+
+/// The daemon that the user has named, if any.
+///
+/// Only the client-only build follows Docker's current context. On a node, a context that is meant
+/// for Docker's CLI must not send `skep init` or `skep leave` to another machine.
+fn chosen_host(skep: &Skep, is_docker: bool, is_client: bool) -> Result<Option<String>, CliError> {
+    let is_local = matches!(skep.command, Command::Daemon(_) | Command::Demo(_));
+    let host = match (&skep.host, &skep.context, std::env::var(HOST_VARIABLE).ok()) {
+        (Some(_), Some(_), _) => {
+            return Err(error::plain("conflicting options: use either --host or --context"));
+        }
+        (Some(host), None, _) => Some(host.clone()),
+        (None, Some(name), _) => docker_context::host_of(name)?,
+        (None, None, Some(host)) => Some(host),
+        (None, None, None) if is_local => None,
+        (None, None, None) if is_client => docker_context::current_node()?,
+        (None, None, None) => is_docker.then(docker_host).flatten(),
+    };
+    Ok(host.filter(|host| !host.is_empty()))
 }
 
 /// The daemon that Docker's CLI would use. On a node, skep's own socket comes before Docker's.
@@ -126,7 +153,7 @@ fn docker_host() -> Option<String> {
 fn daemon_args(args: Vec<String>, host_option: Option<String>) -> Vec<String> {
     let sets_host =
         |arg: &String| arg.starts_with("-H") || arg == "--host" || arg.starts_with("--host=");
-    match host_option.filter(|host| !host.is_empty()) {
+    match host_option {
         Some(host) if !args.iter().any(sets_host) => {
             ["--host".to_owned(), host].into_iter().chain(args).collect()
         }
@@ -137,17 +164,17 @@ fn daemon_args(args: Vec<String>, host_option: Option<String>) -> Vec<String> {
 fn execute(
     mut command: Command,
     host_option: Option<String>,
-    hooks: &Hooks,
+    machine: &Machine,
     (typed, invocation): (&[String], &Invocation),
 ) -> Result<(), CliError> {
     join_file::expand(&mut command)?;
-    let host = match host_option.filter(|host| !host.is_empty()) {
-        Some(host) => host,
-        None => swarm::default_host(&command)?,
+    let mut context = match (host_option, machine) {
+        (Some(host), _) => Context::new(&host)?,
+        (None, Machine::Client) => Context::with_client(Client::without_host()),
+        (None, _) => Context::new(&swarm::default_host(&command)?)?,
     };
-    let mut context = Context::new(&host)?;
     let result = full_name::check_import(typed, invocation, &context.client).and_then(|()| {
-        let result = dispatch(command, &mut context, hooks);
+        let result = dispatch(command, &mut context, machine);
         result.map_err(|error| full_name::explain(error, typed, invocation, &context.client))
     });
     // What a failed command printed is shown before its error.
@@ -156,21 +183,21 @@ fn execute(
     result.and(flushed)
 }
 
-fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+fn dispatch(command: Command, ctx: &mut Context, machine: &Machine) -> Result<(), CliError> {
     match command {
         Command::Ca(ca) | Command::Swarm(Swarm { command: SwarmCommand::Ca(ca) }) => {
             swarm::ca(&ca, ctx)
         }
         Command::Backup(args) => backup::backup(&args, ctx),
         Command::Takeover(args) => commands::takeover::run(&args, ctx),
-        Command::Restore(args) => backup::restore(&args, ctx, hooks),
+        Command::Restore(args) => backup::restore(&args, ctx, machine),
         Command::Check(check) if check.cluster => cluster_check::run(&check, ctx),
         Command::Check(check) if check.strict || check.metered || check.format.is_some() => {
             Err(error::plain(
                 "--format, --metered and --strict apply only to the cluster check: add --cluster",
             ))
         }
-        Command::Check(check) => host::check(&check, ctx, hooks),
+        Command::Check(check) => host::check(&check, ctx, machine.hooks("check")?),
         Command::Completion(args) => ctx.print(completion::script(&args.shell)?),
         Command::Compose(args) => commands::compose::run(args, ctx),
         Command::Config(config) => payload::config(config.command, ctx),
@@ -182,12 +209,12 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Exec(exec) => exec::run(&exec, ctx),
         Command::Image(image) => image::run(image.command, ctx),
         Command::Info(info) => system::info(&info, ctx),
-        Command::System(args) => system::run(args.command, ctx, hooks),
+        Command::System(args) => system::run(args.command, ctx, machine),
         Command::Init(init) | Command::Swarm(Swarm { command: SwarmCommand::Init(init) }) => {
-            swarm::init(init, ctx, hooks)
+            swarm::init(init, ctx, machine)
         }
         Command::Join(join) | Command::Swarm(Swarm { command: SwarmCommand::Join(join) }) => {
-            swarm::join(join, ctx, hooks)
+            swarm::join(join, ctx, machine)
         }
         Command::JoinToken(token)
         | Command::Swarm(Swarm { command: SwarmCommand::JoinToken(token) }) => {
@@ -217,8 +244,10 @@ fn dispatch(command: Command, ctx: &mut Context, hooks: &Hooks) -> Result<(), Cl
         Command::Service(service) => service::run(service.command, ctx),
         Command::SiteKey(args) => commands::site_key::run(args, ctx),
         Command::Stack(stack) => stack::run(stack.command, ctx),
-        Command::Uninstall(uninstall) => host::uninstall(&uninstall, ctx, hooks),
-        Command::Upgrade(upgrade) => commands::upgrade::run(&upgrade, ctx, hooks),
+        Command::Uninstall(uninstall) => {
+            host::uninstall(&uninstall, ctx, machine.hooks("uninstall")?)
+        }
+        Command::Upgrade(upgrade) => commands::upgrade::run(&upgrade, ctx, machine),
         Command::Version(version) => system::version(&version, ctx),
         Command::Volume(volume) => volume::run(volume.command, ctx),
     }

@@ -8,30 +8,38 @@
 )]
 #![allow(unsafe_code, reason = "system calls that nix does not wrap")]
 
+#[cfg(target_os = "linux")]
 #[macro_use]
 extern crate skep_base;
 
-pub mod child;
-pub mod clock;
-pub mod clock_steps;
-pub mod code_lock;
-pub mod device_events;
-pub mod disk;
-pub mod docker;
+// The client-only build has only these modules.
 pub mod entropy;
-pub mod failpoint;
-pub mod file_events;
-pub mod file_system;
-pub mod heap;
-pub mod hostname;
 pub mod http_client;
-pub mod log;
-pub mod log_repeats;
-pub mod mount_table;
-pub mod poll;
-pub mod process;
-pub mod reactor;
-pub mod seqpacket;
-pub mod time_zone;
-pub mod tree;
-pub mod wan;
+
+cfg_select! {
+    target_os = "linux" => {
+        pub mod child;
+        pub mod clock;
+        pub mod clock_steps;
+        pub mod code_lock;
+        pub mod device_events;
+        pub mod disk;
+        pub mod docker;
+        pub mod failpoint;
+        pub mod file_events;
+        pub mod file_system;
+        pub mod heap;
+        pub mod hostname;
+        pub mod log;
+        pub mod log_repeats;
+        pub mod mount_table;
+        pub mod poll;
+        pub mod process;
+        pub mod reactor;
+        pub mod seqpacket;
+        pub mod time_zone;
+        pub mod tree;
+        pub mod wan;
+    }
+    _ => {}
+}

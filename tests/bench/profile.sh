@@ -27,6 +27,6 @@ folder=$top/target/profile
 for variant in "$@"; do
   words=$(setting "$variant")
   # The folder is shared: what a setting does not change is not built twice.
-  env ${words:+"$words"} CARGO_TARGET_DIR="$folder" cargo build --release --quiet --manifest-path "$top/Cargo.toml"
+  env ${words:+"$words"} CARGO_TARGET_DIR="$folder" cargo build --release --quiet --bin skep --manifest-path "$top/Cargo.toml"
   printf '%-18s %9d bytes\n' "$variant" "$(stat -c %s "$folder"/*/release/skep)"
 done

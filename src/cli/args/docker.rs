@@ -43,7 +43,7 @@ const CREATING: &str = "container run,container create";
 const FLAGS: [(&str, &str, Rule); 36] = [
     ("", "debug D", Rule::Ignored),
     ("", "log-level l", Rule::IgnoredWithValue),
-    ("", "config context c tls tlscacert tlscert tlskey tlsverify", Rule::Unsupported),
+    ("", "config tls tlscacert tlscert tlskey tlsverify", Rule::Unsupported),
     ("compose", "no-ansi", Rule::Means("ansi=never")),
     ("compose", "version v", Rule::Subcommand("version")),
     ("compose", "workdir", Rule::Renamed("project-directory")),

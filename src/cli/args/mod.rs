@@ -46,6 +46,9 @@ pub struct Skep {
     /// "unix:///run/skep/skep.sock")
     #[argh(option, arg_name = "string", short = 'H')]
     pub host: Option<String>,
+    /// name of the Docker context that has the daemon's address
+    #[argh(option, arg_name = "string", short = 'c')]
+    pub context: Option<String>,
     #[argh(subcommand)]
     pub command: Command,
 }

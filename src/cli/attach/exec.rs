@@ -1,23 +1,20 @@
 //! Runs a process in a task's container, attached to this terminal or these streams.
 //!
-//! The main thread prints the process's output. A second thread forwards input and terminal
-//! resizes. Both end with the command.
+//! The main thread prints the process's output. Other threads forward input and terminal resizes.
+//! They end with the command.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::net::Shutdown;
-use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use skep_model::engine::exec::{ExecCreate, ExecCreated, ExecInspect, ExecStart};
 use skep_model::engine::stream::{FRAME_HEADER, StdStream};
 
-use super::Hangup;
+use super::{Hangup, signals};
 use crate::args::exec::Exec;
-use crate::client::{Client, encode};
+use crate::client::encode;
 use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::input::environment;
@@ -84,19 +81,29 @@ fn relay_streams(
     path: &str,
     start: &ExecStart,
 ) -> Result<(), CliError> {
-    let resize_signals = if args.tty { Some(watch_resizes()?) } else { None };
+    if args.tty {
+        let (client, path) = (ctx.client.clone(), path.to_owned());
+        signals::on_resize(move || {
+            if let [rows, cols] = terminal_size()[..]
+                && client.post_empty(&format!("{path}/resize?h={rows}&w={cols}")).is_err()
+            {
+                // The process has not started yet, or has just exited.
+            }
+        })?;
+    }
     let (socket, mut output) = ctx.client.upgrade(&format!("{path}/start"), start)?;
     let raw = if args.tty && args.interactive { RawModeGuard::enable() } else { None };
-    let forwarder = InputForwarder {
-        socket,
-        client: ctx.client.clone(),
-        path: path.to_owned(),
-        forward_stdin: args.interactive,
-        hangup,
-        resize_signals,
+    let has_input = args.interactive;
+    let forward = move || {
+        if has_input {
+            forward_input(&socket, hangup);
+        }
+        if socket.shutdown(Shutdown::Write).is_err() {
+            // The process has just exited.
+        }
     };
     let thread = std::thread::Builder::new().name("exec-input".to_owned());
-    thread.spawn(move || forwarder.run()).map_err(CliError::Input)?;
+    thread.spawn(forward).map_err(CliError::Input)?;
     let result = if args.tty { copy_raw(&mut output, ctx) } else { copy_frames(&mut output, ctx) };
     drop(raw);
     result
@@ -156,15 +163,6 @@ pub(crate) fn terminal_size() -> Vec<u16> {
     size.map(|size| vec![size.ws_row, size.ws_col]).unwrap_or_default()
 }
 
-/// Returns a signalfd for `SIGWINCH`. Threads spawned later inherit the blocked signal.
-fn watch_resizes() -> Result<SignalFd, CliError> {
-    let mut mask = SigSet::empty();
-    mask.add(Signal::SIGWINCH);
-    sigprocmask(SigmaskHow::SIG_BLOCK, Some(&mask), None)
-        .and_then(|()| SignalFd::with_flags(&mask, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK))
-        .map_err(|error| CliError::Input(error.into()))
-}
-
 /// Puts the terminal in raw mode and restores it on drop.
 struct RawModeGuard(Termios);
 
@@ -186,81 +184,22 @@ impl Drop for RawModeGuard {
     }
 }
 
-/// The state of the input thread.
-struct InputForwarder {
-    socket: UnixStream,
-    client: Client,
-    path: String,
-    /// Whether standard input is forwarded to the process.
-    forward_stdin: bool,
-    hangup: Hangup,
-    resize_signals: Option<SignalFd>,
-}
-
-impl InputForwarder {
-    fn run(mut self) {
-        let stdin = io::stdin();
-        if !self.forward_stdin {
-            self.close();
-        }
-        while self.forward_stdin || self.resize_signals.is_some() {
-            let (mut has_input, mut resized) = (false, false);
-            let mut polls = Vec::with_capacity(2);
-            polls.extend(
-                self.resize_signals.iter().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN)),
-            );
-            if self.forward_stdin {
-                polls.push(PollFd::new(stdin.as_fd(), PollFlags::POLLIN));
-            }
-            if poll(&mut polls, PollTimeout::NONE).is_err() {
-                continue;
-            }
-            for (index, poll) in polls.iter().enumerate() {
-                let ready = poll.any().unwrap_or(true);
-                if index == 0 && self.resize_signals.is_some() {
-                    resized = ready;
-                } else {
-                    has_input = ready;
-                }
-            }
-            if resized {
-                self.resize();
-            }
-            if has_input {
-                self.forward_input();
-            }
+/// Forwards standard input until it ends, or until the process takes no more.
+fn forward_input(mut socket: &UnixStream, hangup: Hangup) {
+    let mut buffer = vec![0; COPY_BUFFER_BYTES];
+    loop {
+        // std's reader would keep standard input locked after the process has exited.
+        match nix::unistd::read(io::stdin(), &mut buffer) {
+            Ok(count @ 1..) if socket.write_all(&buffer[..count]).is_ok() => {}
+            Ok(1..) => return,
+            Err(nix::Error::EINTR) => {}
+            // Another program has made the shared descriptor non-blocking.
+            Err(nix::Error::EAGAIN) => std::thread::sleep(Duration::from_millis(10)),
+            Ok(0) | Err(_) => break,
         }
     }
-
-    fn resize(&self) {
-        // Drain pending signals; one resize covers them all.
-        while let Some(Ok(Some(_))) = self.resize_signals.as_ref().map(SignalFd::read_signal) {}
-        if let [rows, cols] = terminal_size()[..]
-            && self.client.post_empty(&format!("{}/resize?h={rows}&w={cols}", self.path)).is_err()
-        {
-            // The process has just exited.
-        }
-    }
-
-    /// Forwards available input, or signals EOF.
-    fn forward_input(&mut self) {
-        let mut buffer = vec![0; COPY_BUFFER_BYTES];
-        // Bypass std's buffer, which would hold data that `poll` cannot see.
-        let count = nix::unistd::read(io::stdin().as_fd(), &mut buffer).unwrap_or(0);
-        // A shell discards the keys that arrive while it runs a command.
-        let is_hangup = count == 0 && self.hangup == Hangup::Forward;
-        while is_hangup && self.socket.write_all(END_OF_INPUT).is_ok() {
-            std::thread::sleep(std::time::Duration::from_secs(1));
-        }
-        if count == 0 || self.socket.write_all(&buffer[..count]).is_err() {
-            self.forward_stdin = false;
-            self.close();
-        }
-    }
-
-    fn close(&self) {
-        if self.socket.shutdown(Shutdown::Write).is_err() {
-            // The process has just exited.
-        }
+    // A shell discards the keys that arrive while it runs a command.
+    while hangup == Hangup::Forward && socket.write_all(END_OF_INPUT).is_ok() {
+        std::thread::sleep(Duration::from_secs(1));
     }
 }

@@ -84,6 +84,8 @@ pub(crate) struct Client {
 enum Transport {
     Unix(PathBuf),
     Ssh(Arc<Ssh>),
+    /// The client-only build has no default daemon.
+    None,
 }
 
 impl Transport {
@@ -128,15 +130,24 @@ impl_debug!(Payload<'_> { .. });
 impl Client {
     /// For a host in Docker's form, `unix:///run/skep/skep.sock` or `ssh://pi@node`.
     pub(crate) fn new(host: &str) -> Result<Self, CliError> {
-        Ok(Self {
+        Ok(Self::with_transport(host, Transport::parse(host)?))
+    }
+
+    /// A client whose requests fail, and say how to name a node.
+    pub(crate) fn without_host() -> Self {
+        Self::with_transport("", Transport::None)
+    }
+
+    fn with_transport(host: &str, transport: Transport) -> Self {
+        Self {
             host: host.to_owned(),
-            transport: Transport::parse(host)?,
+            transport,
             registry_auth: None,
             node_prefix: String::new(),
             has_local_view: false,
             leader_wait: Arc::default(),
             is_level_13: Arc::default(),
-        })
+        }
     }
 
     /// Whether the daemon runs on another machine, with other files than this one.
@@ -355,6 +366,7 @@ impl Client {
         let path = match &self.transport {
             Transport::Unix(path) => path,
             Transport::Ssh(ssh) => return ssh.connect(),
+            Transport::None => return Err(CliError::NoHost),
         };
         UnixStream::connect(path).map_err(|source| match source.kind() {
             io::ErrorKind::PermissionDenied => CliError::Permission { host: self.host.clone() },

@@ -1,20 +1,20 @@
 //! Runs one ssh process whose standard streams carry an API connection.
 //!
 //! **Invariant:** the process ends when the connection is dropped or this command dies. ssh alone
-//! would take either for a half-close, and keep a quiet stream open on the node.
+//! would take either for a half-close, and keep a quiet stream open on the node. macOS reports
+//! neither event, so a quiet stream ends there when the command closes its shared connection.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::sync_channel;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::Signal;
 
 use crate::error::error_line;
+use crate::platform::kill_with_parent;
 
 /// Longer messages of ssh are split.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
@@ -39,13 +39,6 @@ pub(super) fn spawn(mut ssh: Command, slot: impl Send + 'static) -> io::Result<U
         drop(slot);
     })?;
     started.recv().map_err(io::Error::other)?.map(|()| ours)
-}
-
-#[allow(unsafe_code, reason = "std has no option for the parent death signal")]
-fn kill_with_parent(command: &mut Command) {
-    let set_signal = || Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?);
-    // SAFETY: the closure runs between fork and exec and makes one system call, no allocation.
-    unsafe { command.pre_exec(set_signal) };
 }
 
 /// Prints the error messages of ssh until it exits, or until the peer of `socket` is closed.

@@ -20,6 +20,7 @@ use crate::context::Context;
 use crate::defaults::DEFAULT_HOST;
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, StartOptions};
+use crate::machine::Machine;
 use crate::node_warnings;
 use crate::parse::value;
 use crate::poll::Poller;
@@ -53,15 +54,21 @@ pub(crate) fn default_host(command: &Command) -> Result<String, CliError> {
 }
 
 /// Starts a daemon if none is running and initializes a new swarm.
-pub(crate) fn init(args: Init, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn init(args: Init, ctx: &mut Context, machine: &Machine) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let text = |address: &Option<String>| address.clone().unwrap_or_default();
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
-    let check = || {
+    let check = |hooks: &Hooks| {
         (hooks.check_addresses)(Some(&advertise), &listen)
             .map_err(|error| with_address_hint(CliError::Coded(error)))
     };
-    ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
+    ensure_daemon(
+        ctx,
+        machine.hooks("init"),
+        args.data_root.as_ref(),
+        args.exec_root.as_ref(),
+        check,
+    )?;
     let pools = args.default_addr_pool.iter().map(|text| value::pools(text));
     let default_addr_pool = pools.collect::<Result<Vec<_>, _>>().map_err(plain)?.concat();
     let spec = initial_spec(&args);
@@ -142,20 +149,22 @@ fn check_availability(availability: Option<&str>) -> Result<(), CliError> {
 /// Starts a daemon if none is running. `check` must pass first.
 pub(crate) fn ensure_daemon(
     ctx: &mut Context,
-    hooks: &Hooks,
+    hooks: Result<&Hooks, CliError>,
     data_root: Option<&String>,
     exec_root: Option<&String>,
-    check: impl FnOnce() -> Result<(), CliError>,
+    check: impl FnOnce(&Hooks) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     match ctx.client.ping() {
         Err(CliError::NotRunning { host }) => {
-            check()?;
+            let hooks = hooks?;
+            check(hooks)?;
             host::check_before_start(ctx, hooks, data_root)?;
             let (data_root, exec_root) =
                 (data_root.map(PathBuf::from), exec_root.map(PathBuf::from));
             (hooks.start_daemon)(&StartOptions { host, data_root, exec_root })
                 .map_err(|reason| plain(format!("cannot start the skep daemon: {reason}")))
         }
+        Err(CliError::NoHost) => hooks.map(drop),
         other => other,
     }
 }
@@ -164,7 +173,7 @@ pub(crate) fn ensure_daemon(
 const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Joins this host to a swarm.
-pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn join(args: Join, ctx: &mut Context, machine: &Machine) -> Result<(), CliError> {
     check_availability(args.availability.as_deref())?;
     let token = match (args.token, args.token_file) {
         (Some(_), Some(_)) => return Err(plain("--token and --token-file are mutually exclusive")),
@@ -182,8 +191,14 @@ pub(crate) fn join(args: Join, ctx: &mut Context, hooks: &Hooks) -> Result<(), C
         }
     };
     let listen = args.listen_addr.clone().unwrap_or_default();
-    let check = || (hooks.check_addresses)(None, &listen).map_err(CliError::Coded);
-    ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
+    let check = |hooks: &Hooks| (hooks.check_addresses)(None, &listen).map_err(CliError::Coded);
+    ensure_daemon(
+        ctx,
+        machine.hooks("join"),
+        args.data_root.as_ref(),
+        args.exec_root.as_ref(),
+        check,
+    )?;
     let request = JoinRequest {
         listen_addr: args.listen_addr.unwrap_or_else(|| "0.0.0.0:2377".to_owned()),
         advertise_addr: args.advertise_addr.unwrap_or_default(),

@@ -20,6 +20,7 @@ use crate::context::{Context, Rendered};
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, StartOptions};
 use crate::json;
+use crate::machine::Machine;
 use crate::output::template::Template;
 use crate::text::capitalize;
 use crate::text::write_if_set;
@@ -27,16 +28,16 @@ use crate::text::write_if_set;
 pub(crate) fn run(
     command: SystemCommand,
     ctx: &mut Context,
-    hooks: &Hooks,
+    machine: &Machine,
 ) -> Result<(), CliError> {
     match command {
         SystemCommand::Df(args) => disk_usage::run(&args, ctx),
         SystemCommand::DialStdio(_) => dial_stdio::run(ctx),
-        SystemCommand::Enable(_) => enable(ctx, hooks),
+        SystemCommand::Enable(_) => enable(ctx, machine.hooks("system enable")?),
         SystemCommand::Events(args) => events::run(&args, ctx),
         SystemCommand::Info(args) => info(&args, ctx),
         SystemCommand::Prune(args) => prune::run(&args, ctx),
-        SystemCommand::Shutdown(args) => shutdown(&args, ctx, hooks),
+        SystemCommand::Shutdown(args) => shutdown(&args, ctx, machine),
     }
 }
 
@@ -83,8 +84,8 @@ fn enable(ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
 
 /// Moves this node's tasks to other nodes and stops them before the host shuts down. With
 /// `--if-stopping`, a daemon that is not running is not an error.
-fn shutdown(args: &Shutdown, ctx: &Context, hooks: &Hooks) -> Result<(), CliError> {
-    if args.if_stopping && !(hooks.is_stopping)() {
+fn shutdown(args: &Shutdown, ctx: &Context, machine: &Machine) -> Result<(), CliError> {
+    if args.if_stopping && !(machine.hooks("system shutdown --if-stopping")?.is_stopping)() {
         return Ok(());
     }
     match ctx.client.post_empty("/skep/shutdown") {

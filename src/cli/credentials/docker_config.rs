@@ -27,14 +27,18 @@ pub(crate) struct DockerConfig {
     root: Map<String, Value>,
 }
 
+/// The directory of Docker's CLI: `DOCKER_CONFIG`, or else `~/.docker`.
+pub(crate) fn directory() -> Result<PathBuf, CliError> {
+    let directory = std::env::var_os("DOCKER_CONFIG").filter(|it| !it.is_empty());
+    let directory = directory.map(PathBuf::from);
+    let directory = directory.or_else(|| Some(std::env::home_dir()?.join(".docker")));
+    directory.ok_or_else(|| plain("cannot find config.json: set HOME or DOCKER_CONFIG"))
+}
+
 impl DockerConfig {
-    /// Reads the file in `DOCKER_CONFIG`, or else in `~/.docker`. A missing file has no logins.
+    /// Reads the file in [`directory`]. A missing file has no logins.
     pub(crate) fn load() -> Result<Self, CliError> {
-        let directory = std::env::var_os("DOCKER_CONFIG").filter(|it| !it.is_empty());
-        let directory = directory.map(PathBuf::from);
-        let directory = directory.or_else(|| Some(std::env::home_dir()?.join(".docker")));
-        let no_home = || plain("cannot find config.json: set HOME or DOCKER_CONFIG");
-        let path = directory.ok_or_else(no_home)?.join("config.json");
+        let path = directory()?.join("config.json");
         let mut bytes = Vec::new();
         let read =
             File::open(&path).and_then(|it| it.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
@@ -66,6 +70,11 @@ impl DockerConfig {
             }
         }
         Ok(Self { path, root })
+    }
+
+    /// The name that `docker context use` has stored.
+    pub(crate) fn current_context(&self) -> Option<&str> {
+        self.root.get("currentContext")?.as_str().filter(|name| !name.is_empty())
     }
 
     /// The login for `registry`, such as `docker.io` or `pi-1:5000`.

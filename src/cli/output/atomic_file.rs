@@ -2,17 +2,17 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, linkat};
 use skep_archive::mounts::missing_mount;
+use skep_archive::{create_unnamed, link_unnamed, open_handle};
 use skep_model::problem::Problem;
 use skep_model::problem::argument;
-use skep_os::file_system::FileSystem;
 
 use crate::error::{CliError, error_line, plain};
+use crate::platform;
 
 /// A file with mode 0600. Dropping it without [`AtomicFile::commit`] discards it.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl AtomicFile {
         }
         let path = fs::canonicalize(path).or_else(|_missing| std::path::absolute(path))?;
         let temporary = path.with_file_name(format!(".skep-{:016x}.partial", getrandom::u64()?));
-        let unnamed = options.clone().custom_flags(nix::libc::O_TMPFILE).open(directory(&path));
+        let unnamed = open_handle(directory(&path), true).and_then(|it| create_unnamed(&it));
         let (file, storage) = match unnamed {
             Ok(file) => (file, Storage::Unnamed),
             Err(_unsupported) => (options.create_new(true).open(&temporary)?, Storage::Temporary),
@@ -74,8 +74,8 @@ impl AtomicFile {
         }
         self.file.sync_all()?;
         if self.storage == Storage::Unnamed {
-            let descriptor = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-            linkat(CWD, descriptor, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)?;
+            let name = self.temporary.file_name().unwrap_or_default().as_bytes();
+            link_unnamed(&self.file, &open_handle(directory(&self.path), true)?, name)?;
             self.storage = Storage::Temporary;
         }
         fs::rename(&self.temporary, &self.path)?;
@@ -110,8 +110,7 @@ pub(crate) fn require_mounted(path: &Path) -> Result<(), CliError> {
 }
 
 fn warn_if_in_memory(path: &Path) -> Result<(), CliError> {
-    let file_system = std::path::absolute(path).and_then(|path| FileSystem::of(&path));
-    if !file_system.is_ok_and(|it| it.is_overlay && it.is_in_memory) {
+    if !std::path::absolute(path).is_ok_and(|it| platform::is_on_overlay_in_memory(&it)) {
         return Ok(());
     }
     error_line(&format!(

@@ -28,6 +28,7 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::hooks::Hooks;
 use crate::json;
+use crate::machine::Machine;
 use crate::node_warnings;
 use crate::output::age;
 use crate::output::atomic_file::AtomicFile;
@@ -116,7 +117,11 @@ fn explain(error: CliError) -> CliError {
 }
 
 /// Restores a swarm on the daemon's host. Starts a daemon only once the file has been verified.
-pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn restore(
+    args: &Restore,
+    ctx: &mut Context,
+    machine: &Machine,
+) -> Result<(), CliError> {
     let path = match (&args.file, args.status) {
         (Some(path), false) => path,
         (None, true) => return print_status(ctx, Duration::ZERO),
@@ -129,11 +134,17 @@ pub(crate) fn restore(args: &Restore, ctx: &mut Context, hooks: &Hooks) -> Resul
     }
     let text = |address: &Option<String>| address.clone().unwrap_or_default();
     let (advertise, listen) = (text(&args.advertise_addr), text(&args.listen_addr));
-    let check = || {
+    let check = |hooks: &Hooks| {
         (hooks.check_addresses)(Some(&advertise), &listen)
             .map_err(|error| swarm::with_address_hint(CliError::Coded(error)))
     };
-    swarm::ensure_daemon(ctx, hooks, args.data_root.as_ref(), args.exec_root.as_ref(), check)?;
+    swarm::ensure_daemon(
+        ctx,
+        machine.hooks("restore"),
+        args.data_root.as_ref(),
+        args.exec_root.as_ref(),
+        check,
+    )?;
     let (advertise, listen, force) = (encode(&advertise), encode(&listen), args.force);
     let target = format!("/skep/restore?advertise={advertise}&listen={listen}&force={force}");
     let payload = Payload::Tar { reader: &mut snapshot.as_slice(), source_name: path };

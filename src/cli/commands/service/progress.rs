@@ -1,21 +1,18 @@
 //! Waits for convergence after `create`, `update`, `scale` and `rollback`, showing progress.
 //!
 //! [`Watch`] is a pure state machine: it takes the daemon's state and the time, and returns lines
-//! to show and the outcome. [`wait`] polls every [`POLL_INTERVAL_MILLIS`], draws, and handles Ctrl-C, which
+//! to show and the outcome. [`wait`] polls every [`POLL_INTERVAL`], draws, and handles Ctrl-C, which
 //! leaves the operation running. Its result is then unknown, so the status is not 0.
 //! On a pipe, only changed lines are printed.
 
-use std::os::fd::AsFd;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::signal::Signal;
 use skep_model::engine::service::Service;
 
 use super::path;
 use super::watch::{ServiceSnapshot, WaitOutcome, Watch};
-use crate::attach::signals::INTERRUPTED;
+use crate::attach::signals::{self, INTERRUPTED};
 use crate::client::Client;
 use crate::client::query::Filters;
 use crate::context::{Context, columns};
@@ -24,8 +21,7 @@ use crate::node_warnings;
 use crate::output::screen::Screen;
 use crate::tasks::failed_task;
 
-/// Poll interval in milliseconds.
-const POLL_INTERVAL_MILLIS: u16 = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Waits until a service converges. `name` is the name that the user typed.
 pub(crate) fn wait(ctx: &mut Context, id: &str, name: &str, quiet: bool) -> Result<(), CliError> {
@@ -39,15 +35,7 @@ pub(crate) fn wait_with(
     watch: Watch,
     quiet: bool,
 ) -> Result<(), CliError> {
-    let mut sigint = SigSet::empty();
-    sigint.add(Signal::SIGINT);
-    let signals = sigint
-        .thread_block()
-        .and_then(|()| SignalFd::with_flags(&sigint, SfdFlags::SFD_CLOEXEC))
-        .map_err(signal_error)?;
-    let result = poll_service(ctx, id, watch, quiet, &signals);
-    sigint.thread_unblock().map_err(signal_error)?;
-    result
+    signals::deferring(Signal::SIGINT.into(), |it| poll_service(ctx, id, watch, quiet, it))
 }
 
 fn poll_service(
@@ -55,7 +43,7 @@ fn poll_service(
     id: &str,
     mut watch: Watch,
     quiet: bool,
-    signals: &SignalFd,
+    is_interrupted: &dyn Fn() -> bool,
 ) -> Result<(), CliError> {
     let start = Instant::now();
     let mut screen = Screen::default();
@@ -85,26 +73,16 @@ fn poll_service(
             Some(WaitOutcome::Failed(reason)) => return Err(plain(reason)),
             None => {}
         }
-        let mut fds = [PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut fds, PollTimeout::from(POLL_INTERVAL_MILLIS)) {
-            Ok(0) | Err(nix::errno::Errno::EINTR) => {}
-            Ok(_) => {
-                // Consume the signal, or it would kill the process once it is unblocked.
-                signals.read_signal().map_err(signal_error)?;
-                if !quiet {
-                    let name = watch.name();
-                    ctx.print_line("Operation continuing in background.")?;
-                    ctx.print_line(&format!("Use `skep service ps {name}` to check progress."))?;
-                }
-                return exit_with(INTERRUPTED);
+        std::thread::sleep(POLL_INTERVAL);
+        if is_interrupted() {
+            if !quiet {
+                let name = watch.name();
+                ctx.print_line("Operation continuing in background.")?;
+                ctx.print_line(&format!("Use `skep service ps {name}` to check progress."))?;
             }
-            Err(error) => return Err(signal_error(error)),
+            return exit_with(INTERRUPTED);
         }
     }
-}
-
-fn signal_error(error: nix::errno::Errno) -> CliError {
-    plain(format!("wait for signals: {error}"))
 }
 
 fn fetch_snapshot(client: &Client, id: &str) -> Result<ServiceSnapshot, CliError> {

@@ -17,6 +17,7 @@ use crate::context::Context;
 use crate::error::{CliError, plain};
 use crate::hooks::{Hooks, UpgradeOptions};
 use crate::input::prompt;
+use crate::machine::Machine;
 use crate::poll::Poller;
 
 /// How long a daemon may take to report its state.
@@ -28,11 +29,11 @@ const REJOIN_TIMEOUT: Duration = Duration::from_secs(40);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn run(args: &Upgrade, ctx: &mut Context, hooks: &Hooks) -> Result<(), CliError> {
+pub(crate) fn run(args: &Upgrade, ctx: &mut Context, machine: &Machine) -> Result<(), CliError> {
     match (&args.file, args.cluster, args.finalize) {
         (Some(folder), true, false) if args.data_root.is_none() => cluster::run(folder, args, ctx),
         (Some(file), false, false) if !args.force => {
-            upgrade_node(Path::new(file), args, ctx, hooks)
+            upgrade_node(Path::new(file), args, ctx, machine.hooks("upgrade FILE")?)
         }
         (None, false, true) if !args.dry_run && !args.force => finalize(ctx),
         _ => Err(plain(

@@ -10,67 +10,94 @@ use skep_model::image::platform::Platform;
 use super::cache_keys;
 use super::layout::{Exported, file_error};
 use crate::error::{CliError, plain};
-use crate::json_progress;
+use crate::platform::{BUILDER_REMEDY, lacks_emulation};
+use crate::{docker_context, json_progress};
 
 /// The variable that chooses the builder.
 const VARIABLE: &str = "SKEP_BUILDER";
 
+const CONNECTED_TO_SKEP: &str = "is connected to skep";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Builder {
+enum Program {
     Docker,
     Podman,
     Buildah,
+}
+
+impl Program {
+    const fn name(self) -> &'static str {
+        ["docker", "podman", "buildah"][self as usize]
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Builder {
+    program: Program,
+    /// The Docker context to use instead of the current one.
+    context: Option<String>,
 }
 
 impl Builder {
     /// The first builder that works, among those that the user allows.
     pub(super) fn find() -> Result<Self, CliError> {
         let chosen = std::env::var(VARIABLE).unwrap_or_default();
-        let all = [Self::Docker, Self::Podman, Self::Buildah].into_iter();
+        let all = [Program::Docker, Program::Podman, Program::Buildah].into_iter();
         let mut reasons = Vec::new();
-        for builder in all.filter(|it| chosen.is_empty() || it.name() == chosen) {
-            match builder.probe() {
-                Ok(()) => return Ok(builder),
-                Err(reason) => reasons.push(format!("{} {reason}", builder.name())),
+        for program in all.filter(|it| chosen.is_empty() || it.name() == chosen) {
+            let builder = Self { program, context: None };
+            let Err(reason) = builder.probe() else { return Ok(builder) };
+            if reason == CONNECTED_TO_SKEP
+                && let Some(local) = Self::local_docker()
+            {
+                return Ok(local);
             }
+            reasons.push(format!("{} {reason}", program.name()));
         }
         if reasons.is_empty() {
             return Err(plain(format!(
                 "invalid {VARIABLE} {chosen:?}: use docker, podman or buildah"
             )));
         }
-        Err(plain(format!(
-            "this machine has no builder ({}): install one, as with 'apt install buildah'",
-            reasons.join(", ")
-        )))
+        let reasons = reasons.join(", ");
+        Err(plain(format!("this machine has no builder ({reasons}): {BUILDER_REMEDY}")))
     }
 
-    const fn name(self) -> &'static str {
-        ["docker", "podman", "buildah"][self as usize]
+    /// A Docker daemon on this machine, for a user whose current context is the cluster.
+    fn local_docker() -> Option<Self> {
+        let stored = docker_context::list().unwrap_or_default().into_iter();
+        let local = stored.filter(|it| it.host.starts_with("unix://")).map(|it| it.name);
+        local
+            .chain([docker_context::DEFAULT.to_owned()])
+            .map(|name| Self { program: Program::Docker, context: Some(name) })
+            .find(|builder| builder.probe().is_ok())
     }
 
-    fn command(self) -> Command {
-        let mut command = Command::new(self.name());
+    fn command(&self) -> Command {
+        let mut command = Command::new(self.program.name());
         command.stdin(Stdio::null());
+        if let Some(name) = &self.context {
+            command.env_remove("DOCKER_HOST").env("DOCKER_CONTEXT", name);
+        }
         command
     }
 
-    fn probe(self) -> Result<(), &'static str> {
+    fn probe(&self) -> Result<(), &'static str> {
         let output = self.command().arg("version").output().or(Err("is not installed"))?;
         let text = String::from_utf8_lossy(&output.stdout);
-        match self {
-            Self::Docker if text.contains("Server: skep") => Err("is connected to skep"),
-            Self::Docker if text.contains("Podman") => Err("is an alias of podman"),
+        match self.program {
+            Program::Docker if text.contains("Server: skep") => Err(CONNECTED_TO_SKEP),
+            Program::Docker if text.contains("Podman") => Err("is an alias of podman"),
             _ if output.status.success() => Ok(()),
-            Self::Docker => Err("cannot reach its daemon"),
-            Self::Podman | Self::Buildah => Err("does not start"),
+            Program::Docker => Err("cannot reach its daemon"),
+            Program::Podman | Program::Buildah => Err("does not start"),
         }
     }
 
     /// Builds one platform, and returns the image's ID, which is valid until the next build of
     /// `tag`. `directory` is for temporary files.
     pub(super) fn build(
-        self,
+        &self,
         build: &Build,
         tag: &str,
         platform: &Platform,
@@ -87,8 +114,9 @@ impl Builder {
                 false => io::stderr().into(),
             });
         }
-        let keyed = if self == Self::Docker { None } else { cache_keys::dockerfile(build)? };
-        if self == Self::Docker {
+        let keyed =
+            if self.program == Program::Docker { None } else { cache_keys::dockerfile(build)? };
+        if self.program == Program::Docker {
             // Attestations would give each build a new ID.
             command.env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").args(&build.flags);
             if build.flags.iter().any(|it| it.starts_with("--secret=")) {
@@ -124,7 +152,7 @@ impl Builder {
         if !status.success() {
             return Err(self.failed(&format!("{status}{}", emulation_hint(platform))));
         }
-        if self == Self::Docker {
+        if self.program == Program::Docker {
             // buildx may write a config digest to `--iidfile`, which the containerd store cannot
             // find.
             let missing = || self.failed(&"it did not store the image; check 'docker buildx ls'");
@@ -134,35 +162,38 @@ impl Builder {
     }
 
     /// Older builders ignore the platform when they look up a step after `FROM scratch` in their cache.
-    pub(super) fn has_other_architecture(self, id: &str, platform: &Platform) -> bool {
+    pub(super) fn has_other_architecture(&self, id: &str, platform: &Platform) -> bool {
         self.architecture(id).is_some_and(|it| it != platform.architecture)
     }
 
     /// Also true for 32-bit ARM, because not every builder records an image's variant.
-    pub(super) fn may_have_other_platform(self, image: &str, platform: &Platform) -> bool {
+    pub(super) fn may_have_other_platform(&self, image: &str, platform: &Platform) -> bool {
         self.architecture(image).is_some_and(|it| it != platform.architecture || it == "arm")
     }
 
-    fn architecture(self, image: &str) -> Option<String> {
-        let format =
-            if self == Self::Buildah { "{{.OCIv1.Architecture}}" } else { "{{.Architecture}}" };
+    fn architecture(&self, image: &str) -> Option<String> {
+        let format = if self.program == Program::Buildah {
+            "{{.OCIv1.Architecture}}"
+        } else {
+            "{{.Architecture}}"
+        };
         self.inspect(image, format)
     }
 
-    fn inspect(self, image: &str, format: &str) -> Option<String> {
+    fn inspect(&self, image: &str, format: &str) -> Option<String> {
         output_of(self.command().args(["inspect", "--type=image", "--format", format, image]))
     }
 
     /// Passes the image to `read` in the format of `docker save`.
     pub(super) fn export(
-        self,
+        &self,
         id: &str,
         read: &mut dyn FnMut(&mut dyn Read) -> Result<Exported, CliError>,
     ) -> Result<Exported, CliError> {
-        let args: &[&str] = match self {
-            Self::Docker => &["save", id],
-            Self::Podman => &["save", "--quiet", id],
-            Self::Buildah => &["push", "--quiet", id, "docker-archive:/dev/stdout"],
+        let args: &[&str] = match self.program {
+            Program::Docker => &["save", id],
+            Program::Podman => &["save", "--quiet", id],
+            Program::Buildah => &["push", "--quiet", id, "docker-archive:/dev/stdout"],
         };
         let (mut output, writer) = io::pipe().map_err(|it| self.failed(&it))?;
         let mut child =
@@ -173,8 +204,8 @@ impl Builder {
         exported.and_then(|it| if status.success() { Ok(it) } else { Err(self.failed(&status)) })
     }
 
-    fn failed(self, cause: &dyn std::fmt::Display) -> CliError {
-        plain(format!("{} failed: {cause}", self.name()))
+    fn failed(&self, cause: &dyn std::fmt::Display) -> CliError {
+        plain(format!("{} failed: {cause}", self.program.name()))
     }
 }
 
@@ -192,9 +223,7 @@ fn emulation_hint(platform: &Platform) -> String {
         "arm64" => "aarch64",
         other => other,
     };
-    if own.rank(platform).is_some()
-        || Path::new(&format!("/proc/sys/fs/binfmt_misc/qemu-{emulator}")).exists()
-    {
+    if own.rank(platform).is_some() || !lacks_emulation(emulator) {
         return String::new();
     }
     format!(

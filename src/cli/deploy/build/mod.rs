@@ -63,11 +63,11 @@ pub(crate) fn run(
         let resource = Resource::new("image", &image);
         ctx.emit([resource.begin(Action::Build)])?;
         if !options.dry_run {
-            let builder = match found_builder {
+            let builder = match found_builder.take() {
                 Some(builder) => builder,
                 None => Builder::find()?,
             };
-            found_builder = Some(builder);
+            found_builder = Some(builder.clone());
             let bases = &bases::of(stack, service);
             ImageBuild { builder, service, build, bases }.run(ctx, &platforms).map_err(
                 |error| plain(error.problem().prefixed(format!("cannot build {image}: "))),

@@ -396,7 +396,7 @@ impl Staged {
             fs::rename(self.root.join(path), &new).map_err(failed(&new))?;
         }
         File::open(&self.target)
-            .and_then(|it| Ok(rustix::fs::syncfs(it)?))
+            .and_then(|it| crate::platform::sync_file_system(&it))
             .map_err(failed(&self.target))
     }
 }

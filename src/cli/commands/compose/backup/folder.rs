@@ -46,7 +46,7 @@ impl Write for Summed<'_> {
         self.2 += count as u64;
         // The advice also keeps the archive from evicting the services' cached files.
         if self.2 % WRITEBACK_BYTES < count as u64 {
-            rustix::fs::fadvise(self.0, 0, None, rustix::fs::Advice::DontNeed).unwrap_or_default();
+            crate::platform::release_cache(self.0);
         }
         Ok(count)
     }

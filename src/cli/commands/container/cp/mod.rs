@@ -13,7 +13,6 @@ use std::io::{self, IsTerminal, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use nix::libc::{O_DIRECTORY, O_NOFOLLOW, O_PATH};
 use skep_archive::{ArchiveError, ExtractOptions, Owner, Packer, Rename, Symlinks, Tree};
 use skep_base::base64;
 use skep_base::units::human_size;
@@ -85,7 +84,7 @@ fn download(
     let source = Source { name: &name, is_directory: path_stat(&response)?.is_directory() };
     let (destination, existing) = local_destination(Path::new(&args.destination))?;
     let (directory, new_name) = resolve_destination(source, &destination, existing)?;
-    let tree = Tree::new(open_local(directory, O_DIRECTORY)?, Symlinks::Refuse);
+    let tree = Tree::new(open_local(&directory.join("."), true)?, Symlinks::Refuse);
     let options = ExtractOptions {
         directory: b".",
         rename: Rename {
@@ -138,7 +137,7 @@ fn upload(
 ) -> Result<u64, CliError> {
     let (archive, directory): (Box<dyn Read>, String) = if args.source != "-" {
         let follows = args.follow_link || requires_directory(&args.source);
-        let file = open_local(Path::new(&args.source), if follows { 0 } else { O_NOFOLLOW })?;
+        let file = open_local(Path::new(&args.source), follows)?;
         let metadata =
             file.metadata().map_err(|error| local_error(Path::new(&args.source), error))?;
         let name = args.source.trim_end_matches('/').rsplit('/').next().filter(|it| *it != "..");
@@ -195,10 +194,9 @@ fn local_destination(destination: &Path) -> Result<(PathBuf, Existing), CliError
     Err(local_error(destination, nix::errno::Errno::ELOOP.into()))
 }
 
-fn open_local(path: &Path, flags: i32) -> Result<File, CliError> {
-    let flags = nix::fcntl::OFlag::from_bits_retain(flags | O_PATH | nix::libc::O_CLOEXEC);
-    let opened = nix::fcntl::open(path, flags, nix::sys::stat::Mode::empty());
-    opened.map(File::from).map_err(|error| local_error(path, error.into()))
+fn open_local(path: &Path, follows_link: bool) -> Result<File, CliError> {
+    skep_archive::open_handle(path, follows_link)
+        .map_err(|error| local_error(path.components().as_path(), error))
 }
 
 fn local_error(path: &Path, source: io::Error) -> CliError {
