@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds what people download: one static binary for each kind of board, stripped, position independent and
 # the same bytes each time.
-#   usage: sudo cross/build.sh [TARGET…]     TARGET is one of: x86_64 aarch64 armv7 armv6 (default: all)
+#   usage: sudo cross/build.sh [TARGET…]     TARGET is one of `all` below (default: all)
 #
 # Leaves in dist/: skep-VERSION-TARGET, its .tar.gz and .deb, its compilers in .buildinfo, install.sh and SHA256SUMS
 # (cross/package.sh); files of an earlier run are removed. What was built is kept below target/cross, so that a second
@@ -18,7 +18,8 @@ cd "$top"
 # 0.15 is the last zig with musl's own malloc. Later ones replace it with an allocator that never returns small blocks
 # to the kernel, and that makes every zeroed buffer resident. tests/bench/retention.sh shows the difference.
 ZIG=0.15.2 ZIGBUILD=0.25.1
-all=(x86_64 aarch64 armv7 armv6)
+# The files for macOS have only the client. `skep upgrade --cluster` takes what follows a file's last hyphen for its target.
+all=(x86_64 aarch64 armv7 armv6 macos_aarch64 macos_x86_64)
 cache=${SKEP_CROSS:-$top/target/cross}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
@@ -27,6 +28,7 @@ triple() {
   x86_64 | aarch64) echo "$1-unknown-linux-musl" ;;
   armv7) echo armv7-unknown-linux-musleabihf ;;
   armv6) echo arm-unknown-linux-musleabihf ;;
+  macos_aarch64 | macos_x86_64) echo "${1#macos_}-apple-darwin" ;;
   *) die "no target '$1'; there are: ${all[*]}" ;;
   esac
 }
@@ -51,6 +53,17 @@ need_zig() {
   touch "$zig/done"
 }
 
+# Sets `macos_libraries` to a folder with zig's list of the symbols of macOS. rustc also names three
+# other libraries. The client uses nothing from them that libSystem lacks.
+need_macos_libraries() {
+  local name
+  macos_libraries=$cache/macos-libraries
+  mkdir -p "$macos_libraries"
+  for name in System c m iconv; do
+    cp "$zig"/lib/python*/site-packages/ziglang/lib/libc/darwin/libSystem.tbd "$macos_libraries/lib$name.tbd"
+  done
+}
+
 # Sets `rust_source`.
 need_rust_source() {
   rust_source=$(rustc --print sysroot)/lib/rustlib/src/rust
@@ -64,7 +77,7 @@ std=(-Z "build-std=std,panic_abort" -Z build-std-features=optimize_for_size)
 # inside dependencies, every shim is 36 KiB smaller. A panic in skep's own code still names its line.
 dependencies=(-Z profile-rustflags --config 'profile.release.package."*".rustflags=["-Zlocation-detail=none"]')
 # The release profile aborts, so nothing ever reads the unwind tables: a tenth of the file.
-link=(-C force-unwind-tables=no -C link-self-contained=no)
+link=(-C force-unwind-tables=no)
 # Opt-level "z" disables MIR inlining. Inlining the smallest functions leaves LLVM fewer to compile.
 link+=(-Z inline-mir=yes -Z inline-mir-threshold=15 -Z inline-mir-hint-threshold=20 -Z inline-mir-forwarder-threshold=15)
 
@@ -76,7 +89,7 @@ remapped() {
 }
 
 build() {
-  local target=$1 triple name flags=() pair
+  local target=$1 triple name flags=() pair package=skep program=skep subcommand=zigbuild selection=(--bin skep)
   local c_flags="-g0 -fno-unwind-tables -fno-asynchronous-unwind-tables"
   triple=$(triple "$target")
   name=skep-$version-$target
@@ -86,8 +99,16 @@ build() {
     flags+=(--remap-path-prefix "$pair")
     c_flags+=" -ffile-prefix-map=$pair"
   done
-  flags+=("${link[@]}" -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
-  flags+=(-C "linker=$top/cross/linker.sh")
+  flags+=("${link[@]}")
+  if [[ $target = macos_* ]]; then
+    package=skep-cli program=skep_client subcommand=rustc
+    need_macos_libraries
+    # zig's own linker for Mach-O crashes on this program.
+    selection=(--package "$package" --bin "$program" -- -C linker=rust-lld -C linker-flavor=ld64.lld -L "$macos_libraries")
+  else
+    flags+=(-C link-self-contained=no -C link-arg=-pie -C "link-arg=-Wl,-z,stack-size=$((1 << 20))")
+    flags+=(-C "linker=$top/cross/linker.sh")
+  fi
   # Programs for 32 bits end in 2038 but for this: the crate `libc` knows musl as it was before 1.2. The
   # standard library's own copy of it has the second name for the setting.
   [[ $triple != arm* ]] || flags+=(--cfg=libc_unstable_musl_v1_2 --cfg=libc_unstable_musl_v1_2_3)
@@ -96,10 +117,10 @@ build() {
   local zigbuild=(env "CARGO_TARGET_${variable^^}_RUSTFLAGS=${flags[*]}" "CFLAGS_$variable=$c_flags" \
     "SKEP_LINKER_VARIABLE=CARGO_TARGET_${variable^^}_LINKER" RUSTC_BOOTSTRAP=1 MALLOC_CONF=thp:always \
     CARGO_PROFILE_RELEASE_STRIP=none CARGO_TARGET_DIR="$cache/build" \
-    cargo-zigbuild zigbuild --quiet --release --locked --target "$triple" "${std[@]}" "${dependencies[@]}")
-  "${zigbuild[@]}" --bin skep
+    cargo-zigbuild "$subcommand" --quiet --release --locked --target "$triple" "${std[@]}" "${dependencies[@]}")
+  "${zigbuild[@]}" "${selection[@]}"
   mkdir -p "$cache/symbols" dist
-  cp "$cache/build/$triple/release/skep" "$cache/symbols/$name"
+  cp "$cache/build/$triple/release/$program" "$cache/symbols/$name"
   # An example enables the features of dev-dependencies, which must not reach the released binary.
   if [ "$target" = "${PROVED:-}" ]; then
     "${zigbuild[@]}" --example processor
@@ -110,7 +131,7 @@ build() {
     printf '%s\n' "target: $triple" "zig: $ZIG" "cargo-zigbuild: $ZIGBUILD"
   } >"dist/$name.buildinfo"
   llvm-objcopy --strip-all "$cache/symbols/$name" "$cache/$name"
-  python3 cross/licences.py "$triple" "$zig" "$rust_source/library" >"$cache/$name.licences"
+  python3 cross/licences.py "$package" "$triple" "$zig" "$rust_source/library" >"$cache/$name.licences"
   cross/package.sh "$cache/$name" "$cache/$name.licences" "$version" "$target" dist
   say "   $(stat -c %s "dist/$name") bytes"
 }

@@ -17,7 +17,7 @@ A folder needs only one file for this machine: the .deb, the binary or the .tar.
 
 With apt and the .deb, this installs the package, runc and nftables. Otherwise, or
 if /usr/local/bin/skep exists, it installs the binary at that path. With OpenRC, it
-also installs the service /etc/init.d/skep.
+also installs the service /etc/init.d/skep. On macOS, it installs only the client.
 
 Options:
   --binary    Install /usr/local/bin/skep even if apt is available
@@ -47,9 +47,18 @@ path_of() (
 # install_file MODE SOURCE PATH: replaces PATH atomically. Some builds of BusyBox have no `install`.
 install_file() { mkdir -p "${3%/*}" && cp "$2" "$3.upgrade" && chmod "$1" "$3.upgrade" && mv "$3.upgrade" "$3"; }
 
-# Sets `target` and its Debian name `architecture`.
+is_macos() { [ "$(uname -s)" = Darwin ]; }
+
+# macOS 14 and earlier have no sha256sum.
+sha256() { if is_macos; then shasum -a 256; else sha256sum; fi; }
+
+# Sets `target` and, on Linux, its Debian name `architecture`.
 detect_target() {
-  [ "$(uname -s)" = Linux ] || die "skep runs only on Linux; this is $(uname -s)"
+  if is_macos; then
+    if [ "$(uname -m)" = arm64 ]; then target=macos_aarch64; else target=macos_x86_64; fi
+    return
+  fi
+  [ "$(uname -s)" = Linux ] || die "skep runs on Linux, and its client on macOS; this is $(uname -s): on Windows, use WSL"
   case $(uname -m) in
   x86_64) target=x86_64 architecture=amd64 ;;
   aarch64 | arm64)
@@ -66,7 +75,7 @@ detect_target() {
 # Sets `formats` to those that can be installed, best first. An upgrade keeps the method of the installation.
 choose_formats() {
   formats='binary tar.gz'
-  if [ -e "$program" ]; then
+  if [ -e "$program" ] || is_macos; then
     return
   elif $binary_only; then
     [ ! -e /usr/bin/skep ] || die "$program would hide /usr/bin/skep: omit --binary, or remove the package first"
@@ -114,7 +123,7 @@ fetch_verified() {
   fetch SHA256SUMS
   choose_file
   fetch "$file"
-  actual=$(sha256sum <"$work/$file")
+  actual=$(sha256 <"$work/$file")
   [ "${actual%% *}" = "$expected" ] ||
     die "checksum mismatch for $file; nothing was installed: copy or download it and SHA256SUMS again"
   echo "Verified $file"
@@ -189,7 +198,7 @@ install_binary() {
     binary=$work/skep
     tar -xzOf "$work/$file" "${file%.tar.gz}/skep" >"$binary" || die "cannot unpack $file: see the message of tar above"
   fi
-  if [ ! -e "$program" ]; then
+  if [ ! -e "$program" ] || is_macos; then
     install_file 755 "$binary" "$program"
   elif service_is_started; then
     upgrade_openrc_service "$binary"
@@ -199,6 +208,7 @@ install_binary() {
   # `skep uninstall` removes these paths. Debian's fish does not search /usr/local.
   install_completion bash /usr/local/share/bash-completion/completions/skep
   install_completion zsh /usr/local/share/zsh/site-functions/_skep
+  if is_macos; then return; fi
   install_completion fish /etc/fish/completions/skep.fish
   if ! has runc || ! has nft; then
     echo "install.sh: skep needs runc and nftables: install them with your package manager" >&2
@@ -228,6 +238,7 @@ main() {
   init | join) ;;
   *) die "expected 'init' or 'join' after RELEASE, found '$1': see install.sh --help" ;;
   esac
+  [ $# = 0 ] || ! is_macos || die "a Mac cannot be a node: install the client without '$1', and run '$1' on a Linux machine"
   $dry_run || [ "$(id -u)" = 0 ] || die "installation needs root: run it with sudo"
 
   work=$(mktemp -d)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints the licences of everything that is in a binary of cross/build.sh.
 
-usage: cross/licences.py TRIPLE ZIG_FOLDER STANDARD_LIBRARY_SOURCE
+usage: cross/licences.py PACKAGE TRIPLE ZIG_FOLDER STANDARD_LIBRARY_SOURCE
 
 A text that several parts share is printed once. Ends with an error where a crate has no text and none can be
 made.
@@ -55,9 +55,9 @@ def cargo(*words):
     return subprocess.run(["cargo", *words], check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def crates(triple):
+def crates(root, triple):
     """What the product links. `cargo metadata` knows the folders, but lists crates that no feature asks for."""
-    tree = cargo("tree", "--locked", "--package=skep", "--edges=normal", "--target=" + triple, "--prefix=none", "--format={p}")
+    tree = cargo("tree", "--locked", "--package=" + root, "--edges=normal", "--target=" + triple, "--prefix=none", "--format={p}")
     linked = {tuple(line.split()[:2]) for line in tree.splitlines() if line}
     packages = json.loads(cargo("metadata", "--format-version=1", "--locked"))["packages"]
     foreign = [one for one in packages if one["source"] and (one["name"], "v" + one["version"]) in linked]
@@ -74,9 +74,9 @@ def texts(package):
     return found
 
 
-def main(triple, zig, source):
+def main(root, triple, zig, source):
     by_text, lines = {}, []
-    for package in crates(triple):
+    for package in crates(root, triple):
         name = "%s %s" % (package["name"], package["version"])
         lines.append("%s: %s" % (name, package["license"] or "see below"))
         found = texts(package)
@@ -97,6 +97,8 @@ def main(triple, zig, source):
     by_text.setdefault(read(unicode), []).append("the Unicode tables in the standard library")
     (notices,) = glob.glob(zig + "/lib/python*/site-packages/ziglang-*.dist-info/licenses/ziglang")
     for name, path in ("musl", "lib/libc/musl/COPYRIGHT"), ("LLVM's runtime", "lib/libunwind/LICENSE.TXT"), ("zig", "LICENSE"):
+        if name == "musl" and "musl" not in triple:
+            continue
         lines.append(name + ": see below")
         by_text.setdefault(read(os.path.join(notices, path)), []).append(name)
     print("skep is under the Apache License 2.0 (file LICENSE). The binary holds parts of:\n")

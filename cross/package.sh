@@ -18,7 +18,9 @@ x86_64) architecture=amd64 ;;
 aarch64) architecture=arm64 ;;
 # Raspberry Pi OS uses the name armhf for ARMv6 too.
 armv7 | armv6) architecture=armhf ;;
-*) echo "error: unknown target '$target': use x86_64, aarch64, armv7 or armv6" >&2 && exit 2 ;;
+# The client for macOS has no services and no package.
+macos_aarch64 | macos_x86_64) architecture= ;;
+*) echo "error: unknown target '$target': cross/build.sh lists the targets" >&2 && exit 2 ;;
 esac
 
 # The address becomes a word of a shell script.
@@ -28,8 +30,11 @@ esac
 build_archive() {
   local root=$work/$name
   install -D -m 755 "$binary" "$root/skep"
-  install -m 644 "$top"/systemd/*.service "$top/LICENSE" "$root/"
-  install -m 755 "$top/cross/skep.openrc" "$root/"
+  install -m 644 "$top/LICENSE" "$root/"
+  if [ -n "$architecture" ]; then
+    install -m 644 "$top"/systemd/*.service "$root/"
+    install -m 755 "$top/cross/skep.openrc" "$root/"
+  fi
   install -m 644 "$licences" "$root/LICENCES-OF-PARTS.txt"
   install -D -m 644 -t "$root/completions" "$completions"/skep.{bash,zsh,fish}
   tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$work" -c "$name" |
@@ -78,6 +83,6 @@ sed -e "/^@OPENRC_SERVICE@\$/{r $top/cross/skep.openrc" -e 'd;}' -e "s|^download
   "$top/cross/install.sh" >"$out/install.sh"
 chmod 755 "$out/install.sh"
 build_archive
-build_deb
+[ -z "$architecture" ] || build_deb
 cd "$out"
 sha256sum install.sh "skep-$version"-* >SHA256SUMS

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the release files and proves what their users rely on: one static, position independent file
 # without symbols, small enough, that runs on the processor it is for, and the checksums beside it.
-#   usage: tests/release.sh [TARGET…]     as for cross/build.sh
+#   usage: tests/release.sh [TARGET…]     those of cross/build.sh for Linux; the default includes macOS
 #
 # A processor of another kind is emulated for the program alone, which shows that it starts there. What takes
 # the daemon is tried on a real kernel in an emulated machine: tests/release/serves.sh.
@@ -14,9 +14,11 @@ cd "$top"
 # What AWS-LC and musl only enter where they have found the processor to have it, and what the unwinder has for others.
 DETECTED='neon|armv8|_hw[_>]|gcm_[a-z]+_v8|bsaes|vpaes|clmul|__a_(cas|barrier)_v7|VFPv3'
 
-[ $# -gt 0 ] || set -- x86_64 aarch64 armv7 armv6
+macos=()
+[ $# -gt 0 ] || { set -- x86_64 aarch64 armv7 armv6 && macos=(macos_aarch64 macos_x86_64); }
 need_packages qemu-arm-static:qemu-user-static zstd:zstd readelf:binutils llvm-objdump:llvm python3:python3 curl:curl sha256sum:coreutils
-PROVED=armv6 cross/build.sh "$@"
+PROVED=armv6 cross/build.sh "$@" "${macos[@]}"
+[ ${#macos[@]} = 0 ] || tests/release/macos.sh --built
 symbols=${SKEP_CROSS:-target/cross}/symbols
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 work=$(mktemp -d "${TMPDIR:-/tmp}/skeprelease.XXXXXX")

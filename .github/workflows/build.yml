@@ -65,3 +65,26 @@ jobs:
       # Artifacts lose their file modes.
       - run: chmod +x dist/skep-*-x86_64
       - run: sudo tests/release/native.sh
+
+  run-macos:
+    needs: build
+    strategy:
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 40
+    permissions:
+      contents: read
+    steps:
+      - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
+        with:
+          name: dist
+          path: dist
+      - run: sudo sh dist/install.sh dist
+      - run: rustup update stable && rustup default stable
+      - run: cargo test --locked --package skep-cli --test client
+        env:
+          SKEP_CLIENT: /usr/local/bin/skep

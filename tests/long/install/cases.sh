@@ -148,10 +148,10 @@ case_cluster() {
   assert_removed
 }
 
-# select_on MACHINE ELF_CLASS DPKG_ARCHITECTURE: a dry run on a simulated machine.
+# select_on MACHINE ELF_CLASS DPKG_ARCHITECTURE [SYSTEM]: a dry run on a simulated machine.
 select_on() {
   mkdir -p fake
-  printf '%s\n' '#!/bin/sh' "[ \$1 = -m ] && echo $1 || echo Linux" >fake/uname
+  printf '%s\n' '#!/bin/sh' "[ \$1 = -m ] && echo $1 || echo ${4:-Linux}" >fake/uname
   printf '\177ELF%b' "\\0$2" >fake/sh
   printf '%s\n' '#!/bin/sh' "echo $3" >fake/dpkg
   chmod +x fake/*
@@ -172,9 +172,9 @@ start_manager() {
 }
 
 case_script() {
-  local machine class architecture file token url=http://127.0.0.1:8000 manager=-Hunix:///run/manager/skep.sock
-  while read -r machine class architecture file; do
-    [ "$(select_on "$machine" "$class" "$architecture")" = "Verified skep-1.0.0-$file" ] ||
+  local machine class architecture file system token url=http://127.0.0.1:8000 manager=-Hunix:///run/manager/skep.sock
+  while read -r machine class architecture file system; do
+    [ "$(select_on "$machine" "$class" "$architecture" "$system")" = "Verified skep-1.0.0-$file" ] ||
       die "$machine with $architecture did not select $file"
   done <<'EOF'
 x86_64  2 amd64 x86_64.deb
@@ -185,6 +185,8 @@ armv8l  1 armhf armv7.deb
 armv7l  1 armhf armv7.deb
 armv6l  1 armhf armv6.deb
 armv6l  1 armel armv6
+arm64   2 none  macos_aarch64 Darwin
+x86_64  2 amd64 macos_x86_64  Darwin
 EOF
   fails_with 'unsupported architecture riscv64' select_on riscv64 2 riscv64
   sed -i /armv6/d all/SHA256SUMS

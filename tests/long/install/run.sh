@@ -28,7 +28,7 @@ build_releases() {
   (umask 077 && sleep 1 && package /bin/false 3.0.0 "$work/again")
   diff -r "$files/broken" "$work/again" || die "packaging is not reproducible"
   ! DOWNLOAD_URL='https://a/;b' package /bin/false 3.0.0 "$work/again" 2>/dev/null || die "a URL with a command was accepted"
-  for target in x86_64 aarch64 armv7 armv6; do cross/package.sh /bin/false LICENSE 1.0.0 "$target" "$files/all"; done
+  for target in x86_64 aarch64 armv7 armv6 macos_aarch64 macos_x86_64; do cross/package.sh /bin/false LICENSE 1.0.0 "$target" "$files/all"; done
 }
 
 # Only the sandbox unpacks these packages, because OpenRC would replace this machine's service scripts.

@@ -127,6 +127,7 @@ mod tests {
         for (names, expected) in [
             (&[" install.sh", " skep-1.0.0-x86_64", " skep-1.0.0-armv6.tar.gz"][..], "1.0.0"),
             (&["*skep-1.0.0-rc1-aarch64.deb"], "1.0.0-rc1"),
+            (&[" skep-1.0.0-aarch64", " skep-1.0.0-macos_aarch64.tar.gz"], "1.0.0"),
             (&[" skep-1.0.0-armv6", " skep-1.1.0-armv6"], "lists several versions"),
             (&[" skep-1/../x-armv6", " install.sh"], "lists no file of skep"),
         ] {
