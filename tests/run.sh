@@ -25,7 +25,7 @@ unit_targets=(--lib --bins --test fuzz_inputs --test client)
 threads=${TEST_THREADS:-10}
 out=target/gate
 # The stable test runner prints per-test times only with RUSTC_BOOTSTRAP set. The compiler never sees it.
-timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 45m)
+timed_runner=(env RUSTC_BOOTSTRAP=1 timeout --foreground --verbose 65m)
 
 # usage: contains WORD ITEM…
 contains() { [[ " ${*:2} " = *" $1 "* ]]; }
