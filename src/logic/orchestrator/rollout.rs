@@ -83,12 +83,16 @@ fn closed_gate(tx: &Transaction<'_>, id: u64, project: &str, own: &[TaskId]) -> 
     let services = Vec::from_iter(services.map(AsRef::as_ref));
     let stored = services.iter().flat_map(|service| tx.store.tasks_of_service(service.id));
     let tasks = stored.map(|task| task.id).chain(own.iter().copied()).filter_map(|id| tx.task(id));
-    // A replaced task on an absent node has no gate, and may still have clients.
-    let peers = tasks.filter(|task| {
-        !task.status.state.is_terminal() && (task.should_run() || task.status.progress.gate == id)
-    });
+    // A replaced task on an absent node has no gate, and may still have clients. Its replacement may
+    // have the same address, so that address stays out until the replaced task has ended.
+    let (peers, replaced): (Vec<_>, Vec<_>) = tasks
+        .filter(|task| !task.status.state.is_terminal())
+        .partition(|task| task.should_run() || task.status.progress.gate == id);
+    let placed = replaced.into_iter().filter(|task| task.is_assigned());
+    let barred = BTreeSet::from_iter(placed.flat_map(|task| &task.addresses).map(|it| it.address));
     let vips = services.iter().flat_map(|service| &service.vips);
-    let addresses = peers.flat_map(|task| &task.addresses).chain(vips).map(|it| it.address);
+    let leases = peers.into_iter().flat_map(|task| &task.addresses).chain(vips);
+    let addresses = leases.map(|it| it.address).filter(|address| !barred.contains(address));
     Gate::Closed {
         id,
         peers: BTreeSet::from_iter(addresses).into_iter().collect(),
