@@ -25,7 +25,7 @@ impl Compression {
     /// How many bytes [`Self::of_layer`] looks at.
     pub const START_BYTES: u64 = 512;
 
-    /// Tells the layers of an image archive from its documents, which are text, by their start.
+    /// Distinguishes a layer from a JSON document of an image archive by its first bytes.
     #[must_use]
     pub fn of_layer(start: &[u8]) -> Option<Self> {
         match start {

@@ -320,7 +320,7 @@ impl WorkerSession {
                 }
                 SessionUpdate::Roots(roots) => out.push(Output::Roots(roots)),
                 SessionUpdate::GossipKeys(keys) => out.push(Output::GossipKeys(keys)),
-                // Only the image store needs it, and the daemon has told that.
+                // The daemon has already passed the level to the image store, its only user.
                 SessionUpdate::FeatureLevel(_) => {}
                 SessionUpdate::Renew => out.push(Output::RenewCertificate),
                 SessionUpdate::States(states) => self.node_states.extend(states),

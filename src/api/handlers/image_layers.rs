@@ -1,4 +1,4 @@
-//! Tells a client which layers of its archive this node has, or has something similar to.
+//! Reports which layers of a client's archive this node has, and a base for each of the others.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

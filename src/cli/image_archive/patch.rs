@@ -91,7 +91,7 @@ fn open(path: &str) -> Result<Members, CliError> {
     Err(plain(format!("{path} is no whole image archive ({cause}): create it with 'docker save'")))
 }
 
-/// Unlike an upload, nothing tells the user at once that a file is damaged. So all are verified.
+/// Verifies every file, because no daemon checks a patch archive before it is shipped.
 fn scan_all(members: &Members, path: &str) -> Result<Vec<Option<ScannedLayer>>, CliError> {
     let scan = |file: &Member| {
         let digest = file.computed_digest();

@@ -200,7 +200,7 @@ impl Upload<'_> {
     }
 }
 
-/// With the documents, the node can tell whether the user loads an image again to repair it.
+/// `documents` lets the node detect that the user loads a stored image again to repair it.
 fn query_for(layers: &[&ScannedLayer], documents: impl Iterator<Item = Digest>) -> LayerQuery {
     let sample = |scanned: &&ScannedLayer| {
         let files = Sample::of(&scanned.listing.files).0.into_iter();

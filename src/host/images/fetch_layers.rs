@@ -185,7 +185,7 @@ impl<'s> Pull<'_, 's> {
                 debug!("cannot unpack {} during its download: {error}", blob.digest);
                 is_full(&error)
             }
-            // The unpacked files are gone now. The rest of the blob tells how much room they need.
+            // The unpacked files were removed. Finish the download, to measure the space that they need.
             (Err(error), _) if is_full(&error) && partial.bytes() > 0 => {
                 let tail = Tail::new(Written::Discarded);
                 if let Some(staged) = Download::new(self, layer, partial, &tail, slot).run()? {

@@ -1,4 +1,4 @@
-//! This node's part in a patch: it tells a client what it has, and sends layers to other nodes.
+//! Reports the stored layers to a client, and sends layers to other nodes as patches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};

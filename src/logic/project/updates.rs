@@ -74,7 +74,7 @@ impl Project<'_> {
         Some(rollout_status(rollout_of(self.catalog, self.name)?, self.catalog.standbys()))
     }
 
-    /// Tells an operator why the project's clients may be waiting.
+    /// Describes the running rollout, which may be delaying the project's clients.
     pub(super) fn running_update(&self) -> Option<Problem> {
         let rollout = &rollout_of(self.catalog, self.name)?.state;
         let state =

@@ -124,7 +124,7 @@ impl Rounds {
         }
         self.request_since.take_if(|(known, _)| *known != request);
         let (_, since) = *self.request_since.get_or_insert((request, cx.now.mono));
-        // A new leader has yet to hear from the nodes.
+        // The nodes need time to open their sessions with a new leader.
         if !cx.is_due(since + REQUEST_GRACE) {
             return None;
         }

@@ -127,7 +127,7 @@ pub(super) fn requested(
 fn outage(client: &Client, change: &Change, snapshot: &Snapshot) -> Option<Problem> {
     for service in change.needs.iter().filter_map(|name| snapshot.service(name)) {
         for task in snapshot.tasks_of(&service.id).filter(|it| it.should_run() && !it.has_ended()) {
-            // A revision's own constraints may leave a task without a node, and the next may mend that.
+            // An unscheduled task does not block a revision, which may correct its constraints.
             if task.is_stalled() && (change.scope == Scope::Image || !task.node_id.is_empty()) {
                 return Some(describe(task, service));
             }
